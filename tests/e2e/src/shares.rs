@@ -48,15 +48,15 @@ impl ShareDaemon {
         self.0.as_ref().map_or(0, Process::id)
     }
 
+    /// Sends a signal to the daemon and to its gate, as if it concerned the whole host.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        send_signal(self.id(), signal)?;
+        find_child(self.id(), "blockd-gate").map_or(Ok(()), |gate| send_signal(gate, signal))
+    }
+
     /// Returns the ID of the process of nfs-ganesha, if the daemon runs one.
     pub fn ganesha(&self) -> Option<u32> {
-        let is_child = |pid: &u32| {
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            status.contains(&format!("\nPPid:\t{}\n", self.id())) && line.starts_with(b"ganesha.nfsd\0-F")
-        };
-        let processes = fs::read_dir("/proc").ok()?.flatten();
-        processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(is_child)
+        find_child(self.id(), "ganesha.nfsd\0-F")
     }
 
     /// Returns a path to the exported directory of the daemon's only share, for tests without an NFS client.
@@ -80,6 +80,17 @@ impl Drop for ShareDaemon {
             let _ = process.wait();
         }
     }
+}
+
+/// Returns the ID of a child of `parent` whose command line begins with `start`. A NUL byte follows each argument.
+pub fn find_child(parent: u32, start: &str) -> Option<u32> {
+    let is_child = |pid: &u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        status.contains(&format!("\nPPid:\t{parent}\n")) && line.starts_with(start.as_bytes())
+    };
+    let processes = fs::read_dir("/proc").ok()?.flatten();
+    processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(is_child)
 }
 
 /// Returns the local sockets of the cluster's metads.

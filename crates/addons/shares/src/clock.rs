@@ -4,13 +4,14 @@
 //! alive. After a jump back, it would stay in its grace period, or keep the locks of dead clients.
 
 use crate::lease;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The smallest change that counts as a jump. A third of the clients' lease is the least that does harm.
 const JUMP: Duration = Duration::from_secs(3);
 
 /// The distance between the wall clock and the boot time, as it was last seen. The default has never jumped.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct WallClock(Option<i128>);
 
 impl WallClock {

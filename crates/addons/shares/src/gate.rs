@@ -1,35 +1,37 @@
-//! The only way to nfs-ganesha: a forwarder that passes data only while the server's [`Lease`] is valid.
+//! The only way to nfs-ganesha: a forwarder that passes data only while the server's [lease] is valid.
 //!
 //! The gate also holds each reply until its changes are [durable](crate::replies), and [confines](crate::isolation) the
 //! clients that have no certificate.
 
 use crate::calls::Call;
-use crate::clock::WallClock;
 use crate::isolation::Issued;
-use crate::keeper::{Task, TaskRequest};
-use crate::lease::{self, Lease};
+use crate::keeper::Task;
 use crate::replies::{Named, Unanswered};
 use crate::session::{RENEWAL_INTERVAL, Session};
+use crate::worker::messages::{Need, Permit};
 use crate::xdr::{CALL_BYTES_MAX, REPLY_BYTES_MAX, read_record};
-use crate::{Error, Restart, Space, ganesha};
+use crate::{ganesha, lease};
 use os::locked;
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, mpsc};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::{Mutex as AsyncMutex, broadcast, mpsc as queue, oneshot, watch};
+use tokio::sync::{Mutex as AsyncMutex, broadcast, mpsc, oneshot, watch};
 
 /// The buffer for the small records of each direction of a connection. Large ones bypass it.
 const BUFFER_BYTES: usize = 16 << 10;
 /// The most replies of a connection that wait for a commit without holding up the others. It exceeds a session's slots.
 const HELD_MAX: usize = 256;
-/// The longest of those replies. A client could otherwise fill the daemon's memory with reads that it joins to a change.
+/// The longest of those replies. A client could otherwise fill the worker's memory with reads that it joins to a change.
 const HELD_BYTES_MAX: usize = 4 << 10;
+/// The new connections that can be announced at once. A client whose announcement is lost only keeps its locks longer.
+const ARRIVALS_MAX: usize = 256;
 
 /// The trust that a connection gets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Client {
     /// A host that has presented its credential. Its user root is root in the share.
     Authenticated,
@@ -61,54 +63,28 @@ impl Client {
     }
 }
 
-/// The state that a server shares with its gate.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct State {
-    pub lease: Lease,
-    /// Whether the server has ended. That is final.
-    pub is_closed: bool,
-    /// The first failure, unless the server was stopped before it.
-    pub failure: Option<Error>,
-    /// Whether nfs-ganesha accepts connections.
-    pub is_ready: bool,
-    /// The wall clock as nfs-ganesha knows it. Nothing passes between a jump and the restart of nfs-ganesha.
-    pub clock: WallClock,
-    /// The paths of the clients' recovery records, as they were before any such jump.
-    pub records: Vec<PathBuf>,
-    /// The latest restart of nfs-ganesha by this server.
-    pub restart: Option<Restart>,
-    /// The free space of the file system, once it is mounted.
-    pub space: Option<Space>,
-    /// Whether the [reserve](crate::reserve) of inodes is complete, so that a client may take any free inode.
-    pub has_full_reserve: bool,
-    /// A problem of the file system that does not stop the server.
-    pub warning: Option<String>,
+/// A request to the daemon. Its answer carries the socket, if it has asked for one.
+pub(crate) struct Request {
+    pub need: Need,
+    pub done: oneshot::Sender<Option<OwnedFd>>,
 }
-
-impl State {
-    pub fn close(&mut self, failure: Option<Error>) {
-        if !self.is_closed {
-            self.is_closed = true;
-            self.failure = failure;
-        }
-    }
-}
-
-/// A request for a socket in the network namespace of nfs-ganesha.
-pub(crate) type SocketRequest = oneshot::Sender<io::Result<TcpSocket>>;
 
 /// Connects clients to one [`Server`](crate::Server).
 #[derive(Clone, Debug)]
 pub struct Gate {
-    pub(crate) state: watch::Receiver<State>,
-    pub(crate) sockets: mpsc::Sender<SocketRequest>,
-    pub(crate) tasks: mpsc::Sender<TaskRequest>,
-    pub(crate) issued: Arc<Mutex<Issued>>,
+    /// The server has ended once this has no sender.
+    permit: watch::Receiver<Permit>,
+    requests: mpsc::UnboundedSender<Request>,
+    issued: Arc<Mutex<Issued>>,
     /// Announces each session that a connection begins to use.
-    pub(crate) arrivals: broadcast::Sender<Session>,
+    arrivals: broadcast::Sender<Session>,
 }
 
 impl Gate {
+    pub fn new(permit: watch::Receiver<Permit>, requests: mpsc::UnboundedSender<Request>) -> Gate {
+        Gate { permit, requests, issued: Arc::default(), arrivals: broadcast::Sender::new(ARRIVALS_MAX) }
+    }
+
     /// Forwards the connection of an NFS client, until either side closes it or the server ends.
     ///
     /// The connection pauses while the device does not respond, and for the first four seconds of a server. The caller
@@ -126,12 +102,12 @@ impl Gate {
     ) -> io::Result<Option<Session>> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
-        let mut state = self.state.clone();
+        let mut permit = self.permit.clone();
         let connection =
             Connection { gate: self, client, unanswered: Mutex::default(), session: Mutex::default() };
         let result = tokio::select! {
             biased;
-            _ = state.wait_for(|state| state.is_closed) => return Ok(None),
+            () = async { while permit.changed().await.is_ok() {} } => return Ok(None),
             result = connection.run(stream) => result,
         };
         match result {
@@ -155,34 +131,27 @@ impl Gate {
         }
     }
 
-    /// Returns whether this is the share's only server, as far as its lease proves.
-    #[must_use]
-    pub fn is_open(&self) -> bool {
-        let state = self.state.borrow();
-        !state.is_closed && state.lease.is_valid(lease::now())
-    }
-
     async fn connect(&self, client: Client) -> io::Result<TcpStream> {
-        let (request, response) = oneshot::channel();
-        // A request to a server that has ended is dropped, which fails the response.
-        let _ = self.sockets.send(request);
-        let socket = response.await.map_err(io::Error::other)??;
+        let socket = self.request(Need::Socket).await.map_err(io::Error::other)?;
+        let socket = TcpSocket::from_std_stream(socket.ok_or(rustix::io::Errno::MFILE)?.into());
         socket.bind(SocketAddr::from((client.address(), 0)))?;
         let server = socket.connect(ganesha::ADDRESS).await?;
         server.set_nodelay(true)?;
         Ok(server)
     }
 
-    /// Passes a task to the keeper. The result fails if the server ends first.
-    fn request(&self, task: Task) -> oneshot::Receiver<()> {
-        let (done, result) = oneshot::channel();
-        let _ = self.tasks.send(TaskRequest { task, done });
-        result
+    /// Passes a request to the daemon. The result fails if the server ends first.
+    fn request(&self, need: Need) -> Answer {
+        let (done, answer) = oneshot::channel();
+        let _ = self.requests.send(Request { need, done });
+        answer
     }
 }
 
+type Answer = oneshot::Receiver<Option<OwnedFd>>;
+
 /// A reply, and the commit for which it waits.
-type HeldReply = (oneshot::Receiver<()>, Vec<u8>);
+type HeldReply = (Answer, Vec<u8>);
 
 /// The state that the two directions of a connection share.
 struct Connection<'a> {
@@ -208,7 +177,7 @@ impl Connection<'_> {
     ) -> io::Result<()> {
         let (from_client, to_client) = tokio::io::split(stream);
         let to_client = AsyncMutex::new(to_client);
-        let (hold, held) = queue::channel(HELD_MAX);
+        let (hold, held) = mpsc::channel(HELD_MAX);
 
         // NFS has no use for a half-closed connection.
         tokio::select! {
@@ -225,7 +194,7 @@ impl Connection<'_> {
     ) -> io::Result<()> {
         let violation = |text| io::Error::new(io::ErrorKind::InvalidData, text);
         let mut from = BufReader::with_capacity(BUFFER_BYTES, from);
-        let mut state = self.gate.state.clone();
+        let mut permit = self.gate.permit.clone();
         let mut record = Vec::new();
         loop {
             read_record(&mut from, &mut record, CALL_BYTES_MAX).await?;
@@ -237,13 +206,13 @@ impl Connection<'_> {
             }
 
             if call.records_client {
-                self.gate.request(Task::FreeInodes).await.map_err(io::Error::other)?;
+                self.gate.request(Need::Task(Task::FreeInodes)).await.map_err(io::Error::other)?;
             }
-            let has_full_reserve = state.borrow().has_full_reserve;
+            let has_full_reserve = permit.borrow().has_full_reserve;
             if call.takes_inode && !has_full_reserve {
-                self.gate.request(Task::FillReserve).await.map_err(io::Error::other)?;
+                self.gate.request(Need::Task(Task::FillReserve)).await.map_err(io::Error::other)?;
             }
-            send(&mut state, &mut to, &record).await?;
+            send(&mut permit, &mut to, &record).await?;
         }
     }
 
@@ -252,10 +221,10 @@ impl Connection<'_> {
         &self,
         from: impl AsyncRead + Unpin,
         to: &AsyncMutex<impl AsyncWrite + Unpin>,
-        hold: &queue::Sender<HeldReply>,
+        hold: &mpsc::Sender<HeldReply>,
     ) -> io::Result<()> {
         let mut from = BufReader::with_capacity(BUFFER_BYTES, from);
-        let mut state = self.gate.state.clone();
+        let mut permit = self.gate.permit.clone();
         let mut record = Vec::new();
         loop {
             read_record(&mut from, &mut record, REPLY_BYTES_MAX).await?;
@@ -263,14 +232,14 @@ impl Connection<'_> {
 
             let needs_commit = locked(&self.unanswered).answer(&record);
             if needs_commit {
-                let committed = self.gate.request(Task::Commit);
+                let committed = self.gate.request(Need::Task(Task::Commit));
                 if record.len() <= HELD_BYTES_MAX {
                     hold.send((committed, record.clone())).await.map_err(io::Error::other)?;
                     continue;
                 }
                 self.wait_for_commit(committed).await?;
             }
-            send(&mut state, &mut *to.lock().await, &record).await?;
+            send(&mut permit, &mut *to.lock().await, &record).await?;
         }
     }
 
@@ -287,21 +256,21 @@ impl Connection<'_> {
 
     async fn release_replies(
         &self,
-        mut held: queue::Receiver<HeldReply>,
+        mut held: mpsc::Receiver<HeldReply>,
         to: &AsyncMutex<impl AsyncWrite + Unpin>,
     ) -> io::Result<()> {
-        let mut state = self.gate.state.clone();
+        let mut permit = self.gate.permit.clone();
         while let Some((committed, record)) = held.recv().await {
             self.wait_for_commit(committed).await?;
-            send(&mut state, &mut *to.lock().await, &record).await?;
+            send(&mut permit, &mut *to.lock().await, &record).await?;
         }
         Ok(())
     }
 
     /// Fails if the commit does. Without its reply, the client repeats its request to the next server.
-    async fn wait_for_commit(&self, committed: oneshot::Receiver<()>) -> io::Result<()> {
+    async fn wait_for_commit(&self, committed: Answer) -> io::Result<()> {
         tokio::select! {
-            result = committed => result.map_err(io::Error::other),
+            result = committed => result.map(drop).map_err(io::Error::other),
             never = self.renew_lease() => match never {},
         }
     }
@@ -322,16 +291,14 @@ impl Connection<'_> {
 
 /// Sends a record once the lease is valid. Fails with `BrokenPipe` if the server closes first.
 async fn send(
-    state: &mut watch::Receiver<State>,
+    permit: &mut watch::Receiver<Permit>,
     to: &mut (impl AsyncWrite + Unpin),
     record: &[u8],
 ) -> io::Result<()> {
     // The record has been read already, so the check proves that it was produced before any successor responded. Such
     // data is correct even if this process is then frozen, and sends it much later.
-    let decided = state.wait_for(|state| {
-        state.is_closed || (state.lease.is_valid(lease::now()) && !state.clock.has_jumped())
-    });
-    let is_open = decided.await.is_ok_and(|state| !state.is_closed);
+    let is_valid = |permit: &Permit| permit.lease.is_valid(lease::now()) && !permit.clock.has_jumped();
+    let is_open = permit.wait_for(is_valid).await.is_ok() && permit.has_changed().is_ok();
     if !is_open {
         return Err(io::ErrorKind::BrokenPipe.into());
     }
@@ -355,12 +322,12 @@ mod tests {
         future.poll(&mut Context::from_waker(Waker::noop()))
     }
 
-    /// Returns the state of a server that has run since boot, and whose latest read starts at `time`.
-    fn read_at(time: Duration) -> State {
-        let mut state = State::default();
-        state.lease.on_read(Duration::ZERO, Duration::ZERO);
-        state.lease.on_read(time, time);
-        state
+    /// Returns the permit of a server that has run since boot, and whose latest read starts at `time`.
+    fn read_at(time: Duration) -> Permit {
+        let mut permit = Permit::default();
+        permit.lease.on_read(Duration::ZERO, Duration::ZERO);
+        permit.lease.on_read(time, time);
+        permit
     }
 
     /// A time until which no test runs.
@@ -368,9 +335,9 @@ mod tests {
 
     #[test]
     fn data_waits_while_the_lease_has_expired_and_passes_after_its_renewal() {
-        let (sender, mut state) = watch::channel(read_at(Duration::ZERO));
+        let (sender, mut permit) = watch::channel(read_at(Duration::ZERO));
         let (mut to, mut client) = duplex(64);
-        let mut copying = pin!(send(&mut state, &mut to, b"reply"));
+        let mut copying = pin!(send(&mut permit, &mut to, b"reply"));
         let mut received = [0; 5];
 
         assert!(poll(copying.as_mut()).is_pending());
@@ -384,20 +351,17 @@ mod tests {
 
     #[test]
     fn a_closed_server_sends_nothing_although_its_lease_is_valid() {
-        let mut closed = read_at(LATE);
-        closed.close(Some(Error::Device("fenced".into())));
-        let (_sender, mut state) = watch::channel(closed);
+        let (_, mut permit) = watch::channel(read_at(LATE));
         let mut received = Vec::new();
-        assert!(poll(pin!(send(&mut state, &mut received, b"reply"))).is_ready());
+        assert!(poll(pin!(send(&mut permit, &mut received, b"reply"))).is_ready());
         assert_eq!(received, b"");
     }
 
     #[tokio::test]
     async fn a_reply_that_waits_for_a_commit_holds_back_no_other() {
-        let (_sender, state) = watch::channel(read_at(LATE));
-        let (tasks, requests) = mpsc::channel();
-        let arrivals = broadcast::Sender::new(1);
-        let gate = Gate { state, sockets: mpsc::channel().0, tasks, issued: Arc::default(), arrivals };
+        let (_sender, permit) = watch::channel(read_at(LATE));
+        let (sender, mut requests) = mpsc::unbounded_channel();
+        let gate = Gate::new(permit, sender);
         let client = Client::Authenticated;
         let connection =
             Connection { gate: &gate, client, unanswered: Mutex::default(), session: Mutex::default() };
@@ -416,7 +380,7 @@ mod tests {
 
             read_record(&mut client, &mut record, CALL_BYTES_MAX).await.unwrap();
             assert_eq!(record, reply(8, &[]));
-            requests.try_recv().unwrap().done.send(()).unwrap();
+            requests.try_recv().unwrap().done.send(None).unwrap();
             read_record(&mut client, &mut record, CALL_BYTES_MAX).await.unwrap();
             assert_eq!(record, reply(7, &[]));
         };

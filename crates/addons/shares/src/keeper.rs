@@ -3,8 +3,9 @@
 
 use crate::error::Error;
 use crate::filesystem::Journal;
-use crate::gate::State;
+use crate::server::State;
 use crate::{Space, filesystem, reserve};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::path::Path;
@@ -24,7 +25,7 @@ const REFILL_DELAY: Duration = Duration::from_secs(2);
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// Work that the gate needs from the keeper.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Task {
     /// Makes all earlier changes of the file system's metadata durable.
     Commit,

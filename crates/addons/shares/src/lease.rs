@@ -4,6 +4,7 @@
 //! A direct read succeeds only while the device has the volume. A read that started at time T therefore proves that no
 //! successor had attached before T. The server responds until T + [`DURATION`], and a successor waits longer than that.
 
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The clock of a lease must keep running while the host is suspended.
@@ -17,7 +18,7 @@ const DURATION: Duration = Duration::from_secs(3);
 const SUCCESSOR_DELAY: Duration = Duration::from_secs(4);
 
 /// The evidence that a server is the only one. All times are those of [`now`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Lease {
     /// When every predecessor is silent. It is `None` until a read has succeeded.
     valid_from: Option<Duration>,

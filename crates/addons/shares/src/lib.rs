@@ -1,16 +1,17 @@
 //! `blockd-share`, which serves the ext4 file systems of volumes over NFS 4.1, each with a supervised nfs-ganesha.
 //!
 //! ```text
-//! relay or floating address -> Gate -> nfs-ganesha -> ext4 -> mapped volume
+//! relay or floating address -> gate -> nfs-ganesha -> ext4 -> mapped volume
 //!                                      `- own namespaces -'
 //! ```
 //!
-//! The leader decides which shares the [`daemon`] serves. A [`Server`] can be replaced by another one on any host, and its
+//! The leader decides which shares the [`daemon`] serves. A server can be replaced by another one on any host, and its
 //! clients keep their open files and their locks. See `docs/design/shares.md#the-server`.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`daemon`] | the leader's orders, the devices, and who may connect |
+//! | [`worker`] | the process without privileges that handles all traffic |
 //! | `server` | the threads that supervise nfs-ganesha and probe the device |
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
 //! | `watchdog` | telling a hung nfs-ganesha from a slow one |
@@ -38,10 +39,9 @@ mod reserve;
 mod server;
 mod session;
 mod watchdog;
+pub mod worker;
 mod xdr;
 
-pub use error::Error;
-pub use filesystem::Contents;
-pub use gate::{Client, Gate};
-pub use server::{Restart, Server, Settings, Space, Status};
-pub use session::Session;
+use error::Error;
+use filesystem::Contents;
+use server::{Restart, Server, Settings, Space, Status};

@@ -8,11 +8,10 @@
 use crate::clock::WallClock;
 use crate::error::{Error, run};
 use crate::filesystem::{self, Contents, ExportMount, Journal, Layout};
-use crate::gate::{Gate, SocketRequest, State};
-use crate::isolation::Issued;
-use crate::keeper::{Keeper, TaskRequest};
-use crate::session::Session;
+use crate::keeper::{Keeper, Task, TaskRequest};
+use crate::lease::Lease;
 use crate::watchdog::{self, Watchdog};
+use crate::worker::messages::Permit;
 use crate::{ganesha, lease, reserve};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::fs::{self, File};
@@ -20,12 +19,12 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 use tokio::net::TcpSocket;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 /// The pause between two reads of the device. A lease lasts for six of them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,8 +35,42 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The clients cannot renew their leases meanwhile, and after a third of the lease time nfs-ganesha may take their locks
 /// away for good. A new process lets them reclaim their locks instead.
 const PAUSE_LIMIT: Duration = Duration::from_secs(ganesha::LEASE_SECS as u64 / 5);
-/// The new connections that can be announced at once. A client whose announcement is lost only keeps its locks longer.
-const ARRIVALS_MAX: usize = 256;
+
+/// The state that the threads of a server share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State {
+    pub lease: Lease,
+    /// Whether the server has ended. That is final.
+    pub is_closed: bool,
+    /// The first failure, unless the server was stopped before it.
+    pub failure: Option<Error>,
+    /// Whether nfs-ganesha accepts connections.
+    pub is_ready: bool,
+    /// The wall clock as nfs-ganesha knows it. Nothing passes between a jump and the restart of nfs-ganesha.
+    pub clock: WallClock,
+    /// The paths of the clients' recovery records, as they were before any such jump.
+    pub records: Vec<PathBuf>,
+    /// The latest restart of nfs-ganesha by this server.
+    pub restart: Option<Restart>,
+    /// The free space of the file system, once it is mounted.
+    pub space: Option<Space>,
+    /// Whether the [reserve](crate::reserve) of inodes is complete, so that a client may take any free inode.
+    pub has_full_reserve: bool,
+    /// A problem of the file system that does not stop the server.
+    pub warning: Option<String>,
+}
+
+impl State {
+    pub fn close(&mut self, failure: Option<Error>) {
+        if !self.is_closed {
+            self.is_closed = true;
+            self.failure = failure;
+        }
+    }
+}
+
+/// A request for a socket in the network namespace of nfs-ganesha.
+type SocketRequest = oneshot::Sender<io::Result<TcpSocket>>;
 
 /// The state of a running [`Server`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -100,8 +133,6 @@ pub struct Server {
     state: watch::Sender<State>,
     sockets: mpsc::Sender<SocketRequest>,
     tasks: mpsc::Sender<TaskRequest>,
-    issued: Arc<Mutex<Issued>>,
-    arrivals: broadcast::Sender<Session>,
     unmounted: oneshot::Receiver<Result<(), Error>>,
 }
 
@@ -119,9 +150,7 @@ impl Server {
         let (tasks, task_requests) = mpsc::channel();
         let (on_unmounted, unmounted) = oneshot::channel();
         let (on_started, started) = oneshot::channel();
-        let arrivals = broadcast::Sender::new(ARRIVALS_MAX);
-        let server =
-            Server { state: state.clone(), sockets, tasks, issued: Arc::default(), arrivals, unmounted };
+        let server = Server { state: state.clone(), sockets, tasks, unmounted };
 
         let mut options = File::options();
         let device = options.read(true).custom_flags(libc::O_DIRECT).open(&settings.device);
@@ -143,22 +172,44 @@ impl Server {
         }
     }
 
-    /// Returns a handle that connects clients to this server.
-    #[must_use]
-    pub fn gate(&self) -> Gate {
-        Gate {
-            state: self.state.subscribe(),
-            sockets: self.sockets.clone(),
-            tasks: self.tasks.clone(),
-            issued: self.issued.clone(),
-            arrivals: self.arrivals.clone(),
+    /// Returns whether this is the share's only server, as far as its lease proves.
+    pub fn is_open(&self) -> bool {
+        let state = self.state.borrow();
+        !state.is_closed && state.lease.is_valid(lease::now())
+    }
+
+    /// Waits until the permit for the gate differs from `known`. That of a closed server has no lease.
+    pub fn next_permit(&self, known: Option<Permit>) -> impl Future<Output = Permit> + use<> {
+        let permit = |state: &State| Permit {
+            lease: if state.is_closed { Lease::default() } else { state.lease },
+            clock: state.clock,
+            has_full_reserve: state.has_full_reserve,
+        };
+        let mut state = self.state.subscribe();
+        async move {
+            let changed = state.wait_for(|state| Some(permit(state)) != known).await;
+            changed.map(|state| permit(&state)).unwrap_or_default()
         }
+    }
+
+    /// Asks for a socket in the network namespace of nfs-ganesha. The result fails if the server ends first.
+    pub fn socket(&self) -> oneshot::Receiver<io::Result<TcpSocket>> {
+        let (request, response) = oneshot::channel();
+        let _ = self.sockets.send(request);
+        response
+    }
+
+    /// Passes a task to the keeper. The result fails if the server ends first.
+    pub fn perform(&self, task: Task) -> oneshot::Receiver<()> {
+        let (done, result) = oneshot::channel();
+        let _ = self.tasks.send(TaskRequest { task, done });
+        result
     }
 
     /// Returns the server's present state.
     #[must_use]
     pub fn status(&self) -> Status {
-        let is_open = self.gate().is_open();
+        let is_open = self.is_open();
         let state = self.state.borrow();
         Status {
             is_serving: is_open && state.is_ready,

@@ -3,10 +3,11 @@
 //! The address has a lifetime in the kernel, which is renewed only while the gate is open. A host that has lost the share
 //! therefore loses the address too, even if this daemon is frozen or killed.
 
-use super::port::ACCEPT_RETRY;
+use super::ACCEPT_RETRY;
+use super::bridge::Bridge;
 use super::serving::Serving;
-use crate::error::run;
-use crate::{Client, Error, Gate};
+use crate::error::{Error, run};
+use crate::gate::Client;
 use grpc::v1::{FloatingAddress, ShareOrder};
 use ipnet::Ipv4Net;
 use kernel_devices::host::shares::{FIRST_UNPRIVILEGED_PORT, tune};
@@ -52,7 +53,7 @@ fn floating_of(order: &Option<ShareOrder>) -> Option<&FloatingAddress> {
 }
 
 /// Serves the address that the current order names, if any. Dropping the future closes its connections.
-pub async fn serve(serving: &Serving, gate: &Gate) -> Infallible {
+pub async fn serve(serving: &Serving, gate: &Bridge<'_>) -> Infallible {
     let mut order = serving.order.subscribe();
     loop {
         let address = floating_of(&order.borrow_and_update()).map(|floating| floating.address.clone());
@@ -71,7 +72,7 @@ pub async fn serve(serving: &Serving, gate: &Gate) -> Infallible {
     }
 }
 
-async fn keep_trying(serving: &Serving, gate: &Gate, address: Ipv4Addr) -> Infallible {
+async fn keep_trying(serving: &Serving, gate: &Bridge<'_>, address: Ipv4Addr) -> Infallible {
     let mut failing_since = None;
     loop {
         while !gate.is_open() {
@@ -152,7 +153,7 @@ async fn claim(address: Ipv4Addr) -> Result<(String, TcpListener), Problem> {
 }
 
 /// Renews and announces the address, until that fails.
-async fn keep(address: Ipv4Addr, interface: &str, gate: &Gate) -> Problem {
+async fn keep(address: Ipv4Addr, interface: &str, gate: &Bridge<'_>) -> Problem {
     let mut announced = 0;
     loop {
         if gate.is_open() {
@@ -197,7 +198,7 @@ fn admit(order: &Option<ShareOrder>, client: SocketAddr) -> Result<Client, &'sta
     }
 }
 
-async fn accept(serving: &Serving, gate: &Gate, listener: &TcpListener) -> Infallible {
+async fn accept(serving: &Serving, gate: &Bridge<'_>, listener: &TcpListener) -> Infallible {
     let mut connections = JoinSet::new();
     let mut clients: Vec<(_, IpAddr, _)> = Vec::new();
     loop {
@@ -224,12 +225,13 @@ async fn accept(serving: &Serving, gate: &Gate, listener: &TcpListener) -> Infal
         serving.note_refusal(address.ip(), verdict.err());
         let (Ok(client), Ok(())) = (verdict, tune(&stream)) else { continue };
 
+        let Ok(connection) = gate.forward(stream, client).await else { continue };
+
         // A client whose rights have changed reconnects, and then gets the new ones.
-        let gate = gate.clone();
         let mut order = serving.order.subscribe();
         let task = connections.spawn(async move {
             tokio::select! {
-                _ = gate.forward(stream, client) => {}
+                () = connection.closed() => {}
                 _ = async { order.wait_for(|order| admit(order, address) != verdict).await.is_ok() } => {}
             }
         });

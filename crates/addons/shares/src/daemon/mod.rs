@@ -7,20 +7,23 @@
 //! - A share is in the reports from its order until its device is removed.
 //! - A volume has at most one `Serving`, so a new round waits until the previous one has ended.
 
+mod bridge;
 mod floating;
-mod port;
 mod serving;
 
-use crate::{Restart, ganesha};
+use crate::worker::messages::Command;
+use crate::{Restart, ganesha, worker};
 use anyhow::{Context, Result, ensure};
 use client::control::{Control, Rpc};
 use grpc::pki::{Credential, Tls};
 use grpc::v1::blockd_admin_client::BlockdAdminClient;
 use grpc::v1::{BlockdStatus, BlockdStatusRequest, ReportSharesRequest, ShareOrder};
+use kernel_devices::host::worker::Worker;
 use os::{Address, locked};
 use serving::Serving;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,6 +40,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the daemon waits for its shares to be unmounted when it exits.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The pause after an error such as a lack of descriptors.
+pub(crate) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The command line of `blockd-share`.
 #[derive(clap::Args, Clone, Debug)]
@@ -58,6 +63,7 @@ pub struct Options {
 /// The state that the daemon's tasks share.
 struct Daemon {
     options: Options,
+    worker: Worker,
     /// By the ID of the volume.
     servings: Mutex<BTreeMap<u64, Arc<Serving>>>,
     /// Why this host cannot start to serve a share, or empty.
@@ -79,9 +85,12 @@ impl Options {
         self.run_dir().join(".stopped")
     }
 
-    fn load_credential(&self) -> Result<Credential> {
+    /// Returns the credential in PEM, if it is usable.
+    fn load_credential(&self) -> Result<String> {
         let unreadable = || format!("cannot read blockd's credential {}", self.credential.display());
-        Credential::load(&self.credential).with_context(unreadable)?.with_context(unreadable)
+        let credential =
+            Credential::load(&self.credential).with_context(unreadable)?.with_context(unreadable)?;
+        Ok(Tls::new(credential)?.credential().pem())
     }
 
     /// Returns the status of the local blockd, if metad has accepted that. A clone of a host must not serve the
@@ -97,13 +106,13 @@ impl Options {
     }
 }
 
-/// Runs the daemon until SIGTERM or SIGINT arrives.
+/// Runs the daemon until SIGTERM or SIGINT arrives. With `worker_arguments`, this program must run the [`worker`].
 ///
 /// # Errors
 ///
-/// Fails if another daemon is running, if the credential is unreadable or the port is taken, and if the host gets
-/// another identity or address. The service manager then starts the daemon again.
-pub async fn run(mut options: Options) -> Result<()> {
+/// Fails if another daemon is running, if the credential is unreadable or the port is taken, if the worker fails, and if the host
+/// gets another identity or address. The service manager then starts the daemon again.
+pub async fn run(mut options: Options, worker_arguments: &[&str]) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     options.blockd_socket = std::path::absolute(&options.blockd_socket)?;
@@ -127,28 +136,37 @@ pub async fn run(mut options: Options) -> Result<()> {
     let _lock = lock(&options)?;
     let interrupted = take_over(&options).await?;
 
-    let tls = Tls::new(options.load_credential()?)?;
+    let credential = options.load_credential()?;
     let address = Address::with_default_port(&blockd.data_address, 0).map_err(anyhow::Error::msg)?;
     let address = address.with_port(options.port);
     let listener =
         TcpListener::bind(address.resolve()?).await.with_context(|| format!("cannot listen on {address}"))?;
     let address = address.with_port(listener.local_addr()?.port()).to_string();
+    let worker = Worker::start(worker::NAME, worker_arguments).context("cannot start the gate")?;
+    worker
+        .link
+        .send(&Command::Listen(credential), Some(listener.as_fd()))
+        .await
+        .context("cannot start the gate")?;
+    drop(listener);
+
     let control = Control::new(options.metad_socket.clone(), REPORT_TIMEOUT)?;
     let daemon = Arc::new(Daemon {
         options,
+        worker,
         servings: Mutex::default(),
         problem: Mutex::default(),
         interrupted: Mutex::new(interrupted),
         changed: Notify::new(),
     });
     daemon.check_programs().await;
-    tokio::spawn(port::serve(daemon.clone(), listener, tls.clone()));
     tracing::info!(host = blockd.name, address, "ready to serve shares");
 
     let identity = ReportSharesRequest { node: blockd.node, address, ..Default::default() };
     let result = tokio::select! {
         never = daemon.keep_reporting(&control, &identity) => match never {},
-        result = daemon.keep_up(&tls, &blockd) => result,
+        result = daemon.keep_up(&blockd) => result,
+        error = bridge::failure(&daemon.worker.link) => Err(error),
         () = &mut stop => Ok(()),
     };
     os::notify_stopping();
@@ -263,12 +281,18 @@ impl Daemon {
     }
 
     /// Follows changes of the host. It returns only if the daemon must restart.
-    async fn keep_up(&self, tls: &Tls, started: &BlockdStatus) -> Result<()> {
+    async fn keep_up(&self, started: &BlockdStatus) -> Result<()> {
         loop {
             sleep(UPKEEP_INTERVAL).await;
             self.check_programs().await;
-            if let Err(error) = self.options.load_credential().and_then(|renewed| Ok(tls.replace(renewed)?)) {
-                tracing::warn!(error = format!("{error:#}"), "keeping the previous credential");
+            match self.options.load_credential() {
+                Ok(renewed) => self
+                    .worker
+                    .link
+                    .send(&Command::Renew(renewed), None)
+                    .await
+                    .context("cannot reach the gate")?,
+                Err(error) => tracing::warn!(error = format!("{error:#}"), "keeping the previous credential"),
             }
             if let Some(status) = self.options.blockd_status().await {
                 let host = |status: &BlockdStatus| Some(status.data_address.rsplit_once(':')?.0.to_owned());

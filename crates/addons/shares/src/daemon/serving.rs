@@ -3,8 +3,9 @@
 //! The device holds its requests while it is fenced or out of space. Every attempt therefore ends in this order: the gate
 //! closes, nfs-ganesha is killed, and only then does the removal of the device fail the requests. No client sees that.
 
+use super::bridge::Bridge;
 use super::{Daemon, Options, floating};
-use crate::{Contents, Error, Gate, Restart, Server, Settings, Status};
+use crate::{Contents, Error, Restart, Server, Settings, Status};
 use anyhow::Context;
 use grpc::v1::{RefusedClient, ShareOrder, ShareReport};
 use kernel_devices::{Mapping, Phase};
@@ -42,8 +43,6 @@ pub struct Serving {
     pub name: String,
     /// The latest order. It is `None` once the serving must end, which is final.
     pub order: watch::Sender<Option<ShareOrder>>,
-    /// The gate of the current server.
-    pub gate: Mutex<Option<Gate>>,
     notes: Mutex<Notes>,
 }
 
@@ -84,7 +83,6 @@ impl Serving {
             round: order.round,
             name: order.name.clone(),
             order: watch::Sender::new(Some(order)),
-            gate: Mutex::default(),
             notes: Mutex::default(),
         }
     }
@@ -211,7 +209,6 @@ impl Serving {
             error = self.serve(daemon, &order, &mut pending, &mut server) => Err(error),
         };
 
-        *locked(&self.gate) = None;
         locked(&self.notes).server = None;
         self.note_address(None);
         if let Some(server) = server
@@ -253,11 +250,14 @@ impl Serving {
                 Ok(server) => &*slot.insert(server),
                 Err(error) => return error,
             };
+            let gate = match Bridge::open(&daemon.worker.link, self, server).await {
+                Ok(gate) => gate,
+                Err(error) => return error,
+            };
             tracing::info!(share = self.name, "serving the share");
-            *locked(&self.gate) = Some(server.gate());
-            let gate = server.gate();
             tokio::select! {
                 error = server.failure() => error,
+                error = gate.run() => error,
                 never = self.keep_noting(daemon, server) => match never {},
                 never = floating::serve(self, &gate) => match never {},
             }

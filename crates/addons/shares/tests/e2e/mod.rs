@@ -4,7 +4,7 @@ mod faults;
 
 use anyhow::{Context, Result, ensure};
 use e2e::nfs::{Session, call_null};
-use e2e::shares::{connect_privileged, start_relays};
+use e2e::shares::{connect_privileged, find_child, start_relays};
 use e2e::{Cluster, Host, Json, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
 use kernel_devices::host::{Client, ErrorKind, RelayRequest};
 use rustix::process::Signal;
@@ -94,7 +94,7 @@ fn a_relay_admits_only_its_host_and_follows_the_share_to_another_server() -> Res
 
     // A frozen server closes no connection, so the relay has to.
     let second = ShareDaemon::start(&cluster, "n2")?;
-    send_signal(first.id(), Signal::STOP)?;
+    first.signal(Signal::STOP)?;
     cluster.kill("n1")?;
     ensure!(ping(&old_connection).is_err());
     wait_until_served(&cluster, "n2")?;
@@ -102,12 +102,61 @@ fn a_relay_admits_only_its_host_and_follows_the_share_to_another_server() -> Res
     ensure!(read_file(&second)? == b"data");
 
     cluster.start("n1")?;
-    send_signal(first.id(), Signal::CONT)?;
+    first.signal(Signal::CONT)?;
     wait_until("the replaced server to end", TIMEOUT_SECS, || Ok(first.ganesha().is_none()))?;
 
     cluster.ctl("share set media --hosts n1")?;
     wait_until("the host to be cut off", TIMEOUT_SECS, || Ok(ping(&connection).is_err()))?;
     drop((first, second));
+    cluster.destroy()
+}
+
+/// Returns the ID of a worker, and fails if it has any privilege or any open file besides its sockets and its log.
+fn unprivileged_worker(daemon: u32, name: &str) -> Result<u32> {
+    let pid = find_child(daemon, name).with_context(|| format!("{name} is not running"))?;
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let field =
+        |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("missing").trim();
+    ensure!([field("Uid:"), field("Gid:")].iter().all(|ids| ids.split('\t').all(|id| id != "0")), "{status}");
+    ensure!(
+        [field("Groups:"), field("CapPrm:").trim_matches('0'), field("NoNewPrivs:")] == ["", "", "1"],
+        "{status}"
+    );
+
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        // A connection may have ended meanwhile.
+        let target = fs::read_link(entry?.path()).unwrap_or_default();
+        ensure!(target.is_relative() || target.extension() == Some("log".as_ref()), "{name} has {target:?}");
+    }
+    Ok(pid)
+}
+
+#[test]
+fn workers_without_privileges_carry_the_traffic_and_their_death_is_noticed() -> Result<()> {
+    if !can_serve()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+    cluster.ctl("share create media --size 64MiB --hosts all")?;
+    let (service, socket) = start_relays(&cluster, "n1")?;
+    let request = RelayRequest { share: "media".into(), host: None };
+    let relay = eventually(TIMEOUT_SECS, || Ok(Client::new(&socket).relay(&request)?))?.address;
+
+    // No process of root keeps the connection open, and the next one gets a new worker.
+    let connection = connect(relay)?;
+    send_signal(unprivileged_worker(service.id(), "blockd-relay")?, Signal::KILL)?;
+    wait_until("the connection to end", TIMEOUT_SECS, || Ok(ping(&connection).is_err()))?;
+    let connection = connect(relay)?;
+
+    // systemd would then start another daemon.
+    send_signal(unprivileged_worker(daemon.id(), "blockd-gate")?, Signal::KILL)?;
+    wait_until("the connection to end", TIMEOUT_SECS, || Ok(ping(&connection).is_err()))?;
+    wait_until("the server to end", TIMEOUT_SECS, || Ok(daemon.ganesha().is_none()))?;
+    drop(daemon);
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+    connect(relay)?;
+    drop(daemon);
     cluster.destroy()
 }
 

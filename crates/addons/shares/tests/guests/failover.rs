@@ -55,7 +55,8 @@ impl Site<'_> {
 
     fn signal_server(&self, node: &str, signal: Signal) -> Result<()> {
         let daemon = &self.daemons[node];
-        daemon.ganesha().into_iter().chain([daemon.id()]).try_for_each(|pid| send_signal(pid, signal))
+        daemon.ganesha().map_or(Ok(()), |ganesha| send_signal(ganesha, signal))?;
+        daemon.signal(signal)
     }
 
     fn restart_daemon(&mut self, node: &str) -> Result<()> {
