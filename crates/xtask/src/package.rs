@@ -28,7 +28,7 @@ const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 26] = [
+const FILES: [(&str, &str, u32); 28] = [
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
     ("postrm", "DEBIAN/postrm", 0o755),
@@ -36,6 +36,8 @@ const FILES: [(&str, &str, u32); 26] = [
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
     ("blockd-backup.service", "lib/systemd/system/blockd-backup.service", 0o644),
+    ("blockd-backup-helper.socket", "lib/systemd/system/blockd-backup-helper.socket", 0o644),
+    ("blockd-backup-helper.service", "lib/systemd/system/blockd-backup-helper.service", 0o644),
     ("blockd-helper.socket", "lib/systemd/system/blockd-helper.socket", 0o644),
     ("blockd-helper.service", "lib/systemd/system/blockd-helper.service", 0o644),
     ("blockd-power.socket", "lib/systemd/system/blockd-power.socket", 0o644),

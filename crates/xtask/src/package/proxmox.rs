@@ -20,7 +20,7 @@ const FILES: &[(&str, &str, u32)] = &[
     ("debian/blockd-pve-watch.service", "lib/systemd/system/blockd-pve-watch.service", 0o644),
     ("debian/blockd.conf", "lib/systemd/system/blockd.service.d/blockd-pve.conf", 0o644),
     ("debian/blockd-pve-labels.service", "lib/systemd/system/blockd-pve-labels.service", 0o644),
-    ("debian/blockd-backup.conf", "lib/systemd/system/blockd-backup.service.d/blockd-pve.conf", 0o644),
+    ("debian/blockd-backup.conf", "lib/systemd/system/blockd-backup-helper.service.d/blockd-pve.conf", 0o644),
     ("bin/check", "usr/libexec/blockd-pve/check", 0o755),
     ("bin/guest", "usr/libexec/blockd-pve/guest", 0o755),
     ("bin/labels", "usr/libexec/blockd-pve/labels", 0o755),

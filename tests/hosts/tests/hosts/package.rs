@@ -61,6 +61,9 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.sh("systemd-analyze verify --man=no blockd-smart.service blockd-smart.timer")?;
             host.sh("systemd-analyze verify --man=no blockd-backup.service blockd-upgrade.socket")?;
             host.sh("systemd-analyze verify --man=no blockd-helper.service blockd-helper.socket")?;
+            host.sh(
+                "systemd-analyze verify --man=no blockd-backup-helper.service blockd-backup-helper.socket",
+            )?;
             host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
             host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;

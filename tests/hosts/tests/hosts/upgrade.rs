@@ -194,40 +194,52 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
         host.sh("blockctl config set hold_level=on
             blockctl volume create idle --size 64MiB; blockctl volume attach --vhost-user idle")?;
         write(host, "idle", 7)?;
+        // The hosts share no directory.
+        for other in &hosts[1..] {
+            other.sh("systemctl mask --now blockd-backup")?;
+        }
+        host.sh("mkdir -m 700 /var/private; mkdir -p /var/private/backups/config-copy
+            blockctl repository add local /var/private/backups")?;
         let guest = Guest::start(host)?;
         host.upload(&hosts::package()?, "/root/new.deb")?;
         host.upload(&hosts::previous_package()?, "/root/old.deb")?;
         let users = || {
-            host.sh("for unit in metad blockd; do stat -c %U /proc/$(systemctl show --value -p MainPID $unit); done")
+            host.sh("for unit in metad blockd blockd-backup; do stat -c %U /proc/$(systemctl show --value -p MainPID $unit); done")
         };
         let previous_users = users()?;
+        let own_users = "blockd-meta\nblockd-node\nblockd-backup";
         let restart = |expected_users: &str| {
-            host.sh("systemctl restart metad blockd")?;
+            host.sh("systemctl restart metad blockd; systemctl start blockd-backup")?;
             ensure!(users()? == expected_users, "the daemons run as {}", users()?);
             host.sh("blockctl volume attach --list | grep -v failed | grep idle.sock")?;
-            wait_for_cluster(host, 3, 3, 3)
+            wait_for_cluster(host, 3, 3, 3)?;
+            host.sh("blockctl backup create idle; blockctl backup verify").map(drop)
         };
         // The cluster would otherwise restart the daemons at any time.
         host.sh("systemctl mask --now blockd-upgrade.socket")?;
         // A running daemon must still be able to write its state, as it does for a new client.
-        let check_running = |pattern| write(host, "idle", pattern).and_then(|()| read(host, "idle", pattern));
+        let check_running = |pattern| {
+            write(host, "idle", pattern)?;
+            host.sh("blockctl backup create idle")?;
+            read(host, "idle", pattern)
+        };
 
         // The installation ends before postinst, and the change of the owners after one file.
         host.sh("dpkg --unpack /root/new.deb")?;
         check_running(8)?;
         host.sh("systemctl daemon-reload; systemd-tmpfiles --create blockd.conf
             systemctl stop metad; chown blockd-meta:blockd-meta /var/lib/metad /var/lib/metad/format")?;
-        restart("blockd-meta\nblockd-node")?;
+        restart(own_users)?;
         host.sh("dpkg --configure -a")?;
-        restart("blockd-meta\nblockd-node")?;
+        restart(own_users)?;
 
         host.sh("dpkg --install /root/old.deb")?;
         check_running(9)?;
         restart(&previous_users)?;
         host.sh("dpkg --install /root/new.deb; ! ls /etc/systemd/system/*/owned-by-root.conf")?;
         check_running(10)?;
-        restart("blockd-meta\nblockd-node")?;
-        restart("blockd-meta\nblockd-node")?;
+        restart(own_users)?;
+        restart(own_users)?;
         guest.finish()?;
 
         host.sh("apt-get remove -y blockd; dpkg --install /root/old.deb")?;
