@@ -86,6 +86,7 @@ fn an_image_is_not_read_without_a_sandbox_or_while_a_guest_has_it_open() -> Resu
     let import = || cluster.command("volume import image refused").env("PATH", cluster.path("bin")).outcome();
     import()?.error_code("E2420")?.mentions(&["bwrap is not installed", "apt-get install"])?;
     symlink("/bin/false", cluster.path("bin/bwrap"))?;
+    symlink("/bin/true", cluster.path("bin/setpriv"))?;
     import()?.error_code("E2420")?.mentions(&["in a sandbox", "allow user namespaces"])?;
 
     // qemu-io prints its prompt when it has locked the image, and exits at the end of its input.
