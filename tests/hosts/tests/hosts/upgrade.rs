@@ -199,7 +199,8 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
             other.sh("systemctl mask --now blockd-backup")?;
         }
         host.sh("mkdir -m 700 /var/private; mkdir -p /var/private/backups/config-copy
-            blockctl repository add local /var/private/backups")?;
+            blockctl repository add local /var/private/backups
+            echo a long passphrase | blockctl kit save /root/kit")?;
         let guest = Guest::start(host)?;
         host.upload(&hosts::package()?, "/root/new.deb")?;
         host.upload(&hosts::previous_package()?, "/root/old.deb")?;
