@@ -5498,7 +5498,8 @@ pub struct Guest {
     /// The Proxmox VE cluster that has it.
     #[prost(string, optional, tag = "2")]
     pub owner: ::core::option::Option<::prost::alloc::string::String>,
-    /// The latest disks that it has lost, oldest first. A point of their time is incomplete without them.
+    /// The latest disks that it has lost, or that its disks have left in other guests, oldest first. A point of their time
+    /// is incomplete without them.
     #[prost(message, repeated, tag = "3")]
     pub former_disks: ::prost::alloc::vec::Vec<FormerDisk>,
 }
