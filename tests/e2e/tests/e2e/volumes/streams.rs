@@ -7,8 +7,12 @@ use anyhow::Result;
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Host, Json, Run, prerequisites, qemu, wait_until};
 use rand::{RngExt, SeedableRng};
-use std::fs;
+use std::io::{self, Read};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
 use std::time::Duration;
+use std::{fs, thread};
 
 /// Starts a cluster with a volume `source` and its snapshots `s1` to `s3`. The file `sN.log` describes each
 /// snapshot's content. `s1.stream` is a full stream, and the other two are increments.
@@ -115,6 +119,28 @@ fn is_held(cluster: &Cluster, volume: &str) -> Result<bool> {
     Ok(!cluster.show(volume)?["hold"].is_null())
 }
 
+/// Returns a socket that leads to the NBD socket of `n1`, but passes on only the first `limit` bytes of each client.
+fn stalling_socket(cluster: &Cluster, limit: u64) -> Result<PathBuf> {
+    let path = cluster.path("stalling.sock");
+    let listener = UnixListener::bind(&path)?;
+    let target = cluster.nbd_socket("n1");
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (mut client, _) = listener.accept()?;
+            let mut server = UnixStream::connect(&target)?;
+            let (mut replies, mut to_client) = (server.try_clone()?, client.try_clone()?);
+            thread::spawn(move || io::copy(&mut replies, &mut to_client));
+            thread::spawn(move || {
+                // The connection to blockd must end with the client, however that ends.
+                let _ = io::copy(&mut client.by_ref().take(limit), &mut server);
+                let _ = io::copy(&mut client, &mut io::sink());
+                server.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    Ok(path)
+}
+
 #[test]
 fn killed_increment_is_unusable_until_it_is_repeated_or_rolled_back() -> Result<()> {
     const SIZE: usize = 32 << 20;
@@ -131,13 +157,19 @@ fn killed_increment_is_unusable_until_it_is_repeated_or_rolled_back() -> Result<
     cluster.ctl("snapshot export v@a a")?;
     cluster.ctl("snapshot export v@b b --from a")?;
     cluster.ctl("snapshot import a copy")?;
+    let stalling = stalling_socket(&cluster, SIZE as u64 / 4)?;
 
     for (remedy, byte) in
         [("volume rollback copy@a --no-safety-snapshot --yes", 0), ("snapshot import b copy", 1)]
     {
-        // At this rate, the import takes six seconds.
-        cluster.ctl("volume set copy throughput=5MB/s")?;
-        let import = cluster.command("snapshot import b copy").start()?;
+        // Through this socket, the import cannot finish before it is killed.
+        let mut import = cluster.host().command("blockctl");
+        import
+            .arg("--endpoint")
+            .arg(cluster.admin_socket("m1"))
+            .words("snapshot import --nbd")
+            .arg(&stalling);
+        let import = import.arg(cluster.path("b")).arg("copy").start()?;
         wait_until("the hold", 60, || is_held(&cluster, "copy"))?;
         drop(import);
         cluster.wait("copy", "detached")?;
@@ -145,7 +177,6 @@ fn killed_increment_is_unusable_until_it_is_repeated_or_rolled_back() -> Result<
         cluster.refused("snapshot create copy@mixed", "E2812")?;
         cluster.refused("volume clone copy mixed", "E2812")?;
 
-        cluster.ctl("volume set copy throughput=none")?;
         cluster.ctl(remedy)?;
         let mut guest = open("copy")?;
         assert!(guest.read(0, SIZE)? == vec![byte; SIZE], "wrong contents after {remedy}");
