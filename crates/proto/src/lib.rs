@@ -11,6 +11,7 @@
 //! - [`replication`] defines the state that sessions, drives and metad agree on.
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
+//! - [`flow`] has the queues and windows of flow control.
 //! - [`shard`] assigns branches to the threads of a node.
 //! - [`capacity`] computes how much data fits on hosts of unequal sizes.
 //! - [`keys`] defines the keys of encrypted volumes.
@@ -31,6 +32,7 @@ pub mod collections;
 pub mod compat;
 pub mod control;
 pub mod depot;
+pub mod flow;
 pub mod ids;
 pub mod keys;
 pub mod limits;

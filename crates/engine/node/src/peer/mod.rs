@@ -2,14 +2,13 @@
 //!
 //! - `links` dials and accepts the TCP connections. A `link` is one connection, and a `bundle` has those to one node's
 //!   shards.
-//! - `window`, `delay_window`, `request_queue` and `read_queue` are the flow control of a link.
+//! - `window`, `request_queue` and `read_queue` are the flow control of a link.
 //! - `stream_limiter` keeps streams of large writes from delaying small requests.
 //! - `probe` detects a dead peer quickly.
 //! - `endpoints` remembers where the reply to a request must go.
 //! - `lease` has the promises that let a volume's writer serve a read from a single replica.
 
 mod bundle;
-mod delay_window;
 mod endpoints;
 mod lease;
 mod link;

@@ -15,10 +15,10 @@
 //! The requester cannot tell a read that waits here from one that a drive has lost. It is therefore sent
 //! `Reply::Queued` regularly, unless the read waits for a drive that makes no progress.
 
+use proto::flow::{Lane, Lanes};
 use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{BranchId, DriveId, Map, Span, Time};
-use replication::{Lane, Lanes};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A read starts only while the waiting data and the reads in its drive's store add up to fewer bytes than this.

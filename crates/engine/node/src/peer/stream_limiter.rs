@@ -12,11 +12,11 @@
 //!
 //! `docs/guides/tuning.md` describes this to operators as *fair sharing*.
 
-use super::delay_window::{DelayWindow, Sample};
+use proto::flow::{DelayWindow, Lane, Sample};
 use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
 use proto::message::{Request, RequestFrame};
 use proto::{BranchId, Map, RecordKind, Span, Time};
-use replication::{Lane, Session};
+use replication::Session;
 
 /// A read or write of at most this many blocks is small. This covers the pages of common databases.
 const SMALL_BLOCKS_MAX: u32 = 4;

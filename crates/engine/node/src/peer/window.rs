@@ -10,7 +10,7 @@
 //!
 //! Invariant: fewer than [`WINDOW_MIN`] bytes follow the last mark, so a full window always awaits a receipt.
 
-use super::delay_window::{DelayWindow, Sample};
+use proto::flow::{DelayWindow, Sample};
 use proto::{Span, Time};
 use std::collections::VecDeque;
 

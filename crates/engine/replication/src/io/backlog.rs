@@ -12,7 +12,7 @@
 
 use super::requests::Requests;
 use crate::index::OpId;
-use crate::lanes::{Lane, Lanes};
+use proto::flow::{Lane, Lanes};
 use proto::limits::BLOCK;
 
 /// The waiting writes, by the IDs of their operations.

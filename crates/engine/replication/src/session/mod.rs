@@ -42,7 +42,6 @@ use crate::io::window::WriteWindow;
 use crate::io::zeroes::ScanBudget;
 use crate::jobs::Jobs;
 use crate::keyring::Keyring;
-use crate::lanes::Lane;
 use crate::lifecycle::close::Closer;
 use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
@@ -58,6 +57,7 @@ use crate::request::GuestError;
 use crate::rpc::Token;
 use loading::Loading;
 use proto::control::Attached;
+use proto::flow::Lane;
 use proto::{NodeId, Span, Time};
 use status::Waits;
 

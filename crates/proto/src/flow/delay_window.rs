@@ -10,7 +10,7 @@
 //!
 //! See `docs/design/write-path.md#windows-follow-the-delay`.
 
-use proto::{Span, Time};
+use crate::{Span, Time};
 use std::ops::RangeInclusive;
 
 /// The base delay is the shortest of this period and the previous one, so that a path may become slower. Each period
@@ -21,8 +21,9 @@ const INCREMENT: u64 = 8 << 10;
 const UNKNOWN: Span = Span(u64::MAX);
 
 /// Data that has arrived.
-#[derive(Clone, Copy)]
-pub(super) struct Sample {
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// Its length.
     pub bytes: usize,
     /// The time from its sending to its confirmation.
     pub delay: Span,
@@ -32,7 +33,9 @@ pub(super) struct Sample {
 
 const NO_SAMPLES: Sample = Sample { bytes: 0, delay: UNKNOWN, in_flight: 0 };
 
-pub(super) struct DelayWindow {
+/// The number of bytes that may be in flight on one path.
+#[derive(Clone, Debug)]
+pub struct DelayWindow {
     size: usize,
     limits: RangeInclusive<usize>,
     /// The number of the current period. All shards of a host share the clock, and so empty their queues together.

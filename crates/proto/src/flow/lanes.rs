@@ -3,7 +3,7 @@
 //! A session uses it for the writes that wait for room on the network. Without it, a program's small write
 //! would wait behind all the queued pieces of a large copy.
 
-use proto::limits::EXTENT;
+use crate::limits::EXTENT;
 use std::collections::VecDeque;
 
 /// The class of a read or write.
@@ -71,7 +71,7 @@ impl<T> Lanes<T> {
         let (item, bytes) = self.small.pop_front()?;
         if !self.bulk.is_empty() {
             // Items without data must not overtake forever either.
-            self.overtaken += bytes.max(proto::limits::BLOCK);
+            self.overtaken += bytes.max(crate::limits::BLOCK);
         }
         Some(item)
     }
