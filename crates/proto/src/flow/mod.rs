@@ -7,4 +7,4 @@ mod delay_window;
 mod lanes;
 
 pub use delay_window::{DelayWindow, Sample};
-pub use lanes::{Lane, Lanes};
+pub use lanes::{Lanes, size_class};

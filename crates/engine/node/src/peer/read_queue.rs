@@ -15,8 +15,8 @@
 //! The requester cannot tell a read that waits here from one that a drive has lost. It is therefore sent
 //! `Reply::Queued` regularly, unless the read waits for a drive that makes no progress.
 
-use proto::flow::{Lane, Lanes};
-use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
+use proto::flow::Lanes;
+use proto::limits::{BLOCK, EXTENT, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{BranchId, DriveId, Map, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
@@ -30,6 +30,19 @@ const NOTIFY_INTERVAL: Span = Span::millis(500);
 const HELD_MAX: usize = 1 << 18;
 
 const _: () = assert!(3 * NOTIFY_INTERVAL.0 < RESPONSE_TIMEOUT.0);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    /// A read of at most 64 KiB, for which a program is probably waiting.
+    Small,
+    Bulk,
+}
+
+impl Lane {
+    fn of(bytes: usize) -> Lane {
+        if bytes <= EXTENT { Lane::Small } else { Lane::Bulk }
+    }
+}
 
 /// The held reads of one branch on one drive, in one lane.
 struct Flow {
@@ -65,9 +78,7 @@ pub(super) struct ReadQueue {
     /// By token.
     started: Map<u64, Started>,
     drives: Map<DriveId, DriveReads>,
-    replies: Lanes<ReplyFrame>,
-    /// By lane.
-    reply_bytes: [usize; 2],
+    replies: Lanes<Lane, ReplyFrame>,
     /// When the waiting reads were last announced, or when the first one began to wait.
     notified_at: Time,
 }
@@ -77,7 +88,7 @@ fn requested_bytes(frame: &RequestFrame) -> usize {
 }
 
 fn lane_of(frame: &RequestFrame) -> Lane {
-    Lane::of(requested_bytes(frame) as u64)
+    Lane::of(requested_bytes(frame))
 }
 
 fn payload_bytes(frame: &ReplyFrame) -> usize {
@@ -130,7 +141,7 @@ impl ReadQueue {
 
     fn may_start(&self, drive: DriveId, lane: Lane) -> bool {
         let in_store = self.drives.get(&drive).map_or(0, |reads| reads.bytes[lane as usize]);
-        self.reply_bytes[lane as usize] + in_store < READ_AHEAD
+        self.replies.bytes(lane) + in_store < READ_AHEAD
     }
 
     fn start(&mut self, now: Time, frame: &RequestFrame) {
@@ -169,16 +180,11 @@ impl ReadQueue {
     pub fn push_reply(&mut self, now: Time, frame: ReplyFrame) {
         self.begin_waiting(now);
         let bytes = payload_bytes(&frame);
-        let lane = Lane::of(bytes as u64);
-        self.reply_bytes[lane as usize] += bytes;
-        self.replies.push(lane, frame, bytes);
+        self.replies.push(Lane::of(bytes), frame, bytes);
     }
 
     pub fn pop_reply(&mut self) -> Option<ReplyFrame> {
-        let frame = self.replies.pop()?;
-        let bytes = payload_bytes(&frame);
-        self.reply_bytes[Lane::of(bytes as u64) as usize] -= bytes;
-        Some(frame)
+        self.replies.pop()
     }
 
     fn begin_waiting(&mut self, now: Time) {

@@ -12,7 +12,7 @@
 //!
 //! `docs/guides/tuning.md` describes this to operators as *fair sharing*.
 
-use proto::flow::{DelayWindow, Lane, Sample};
+use proto::flow::{DelayWindow, Sample};
 use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
 use proto::message::{Request, RequestFrame};
 use proto::{BranchId, Map, RecordKind, Span, Time};
@@ -28,7 +28,7 @@ const NOTICE_INTERVAL: Span = Span::millis(20);
 const RESTRICTED_FOR: Span = Span::millis(150);
 /// The time for which a restricted session's writes may wait in all queues together.
 const QUEUE_TOLERANCE: Span = Span::micros(750);
-/// The bytes by which small writes may exceed the window. The last bulk write can take up to half of them.
+/// The bytes by which urgent writes may exceed the window. The last bulk write can take up to half of them.
 const SMALL_HEADROOM: usize = 2 * EXTENT;
 
 struct Restriction {
@@ -99,6 +99,11 @@ impl StreamLimiter {
 
     /// Adjusts the session's window to the writes that have finished, and returns whether it may send its next one.
     pub fn accepts_write(&mut self, now: Time, session: &mut Session) -> bool {
+        // Only the session can recognize a commit that is not small.
+        if session.is_commit_behind_bulk_data() {
+            self.restrict(now, session.branch());
+        }
+
         let finished = session.take_finished_extents();
         let restriction =
             self.restricted.get_mut(&session.branch()).filter(|restriction| now < restriction.until);
@@ -108,7 +113,7 @@ impl StreamLimiter {
         if let Some((bytes, delay)) = finished {
             window.on_sample(now, QUEUE_TOLERANCE, Sample { bytes, delay, in_flight: in_flight + bytes });
         }
-        let headroom = if session.next_write_lane() == Some(Lane::Small) { SMALL_HEADROOM } else { 0 };
+        let headroom = if session.is_next_write_urgent() { SMALL_HEADROOM } else { 0 };
         in_flight < window.size() + headroom
     }
 }

@@ -6,24 +6,34 @@
 //! writes. No timeout runs for it, or a guest that is faster than the network would make healthy replicas
 //! look overdue. Neither a flush nor a snapshot waits for it.
 //!
-//! The writes of small requests overtake the others. Any order is safe here, because no two writes in the
-//! backlog overlap, and none has been acknowledged. Versions are assigned at the exit, so each link still
-//! carries a session's writes and flush requests in the order of their versions.
+//! Each [class](super::write_class) of writes has its own lane, so a commit overtakes the writeback. Any order is safe
+//! here, because no two writes in the backlog overlap, and none has been acknowledged. Versions are assigned at the
+//! exit, so each link still carries a session's writes and flush requests in the order of their versions.
 
 use super::requests::Requests;
+use super::write_class::Class;
 use crate::index::OpId;
-use proto::flow::{Lane, Lanes};
+use proto::flow::Lanes;
 use proto::limits::BLOCK;
+
+/// The writes that wait in one queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lane {
+    Guest(Class),
+    /// The writes of a flatten or a shrink.
+    Job,
+}
 
 /// The waiting writes, by the IDs of their operations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
-    writes: Lanes<OpId>,
+    writes: Lanes<Lane, OpId>,
 }
 
 impl Backlog {
     pub fn push(&mut self, requests: &Requests, id: OpId) {
-        self.writes.push(requests.lane_of(id), id, requests[id].piece.range.count as usize * BLOCK);
+        let lane = requests.class_of(id).map_or(Lane::Job, Lane::Guest);
+        self.writes.push(lane, id, requests[id].piece.range.count as usize * BLOCK);
     }
 
     /// Returns the write whose turn it is.

@@ -4,7 +4,7 @@
 //!
 //! 1. [`requests`] accepts it and has [`split`] divide it into [operations](op).
 //! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
-//! 3. [`backlog`] holds it until the links to its replicas have room, and lets small requests go first.
+//! 3. [`backlog`] holds it until the links to its replicas have room, with a lane for each [`write_class`].
 //! 4. [`credits`] makes sure that every drive has space for it.
 //! 5. [`window`] replicates it: it gives the write a version, sends it to all replicas and collects their
 //!    acknowledgements.
@@ -30,4 +30,5 @@ mod shortage;
 pub(crate) mod split;
 pub(crate) mod verify;
 pub(crate) mod window;
+pub(crate) mod write_class;
 pub(crate) mod zeroes;

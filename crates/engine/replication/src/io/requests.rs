@@ -28,13 +28,13 @@ use super::op::{Op, OpKind, OpResult, Output, Owner};
 use super::range_lock::{Locker, RangeLock};
 use super::split::{Piece, PieceKind, Splitter, blocks_of, to_usize};
 use super::verify::Verification;
+use super::write_class::{Class, Classifier};
 use crate::context::{Context, Phase};
 use crate::event::Leases;
 use crate::index::{Arena, OpId, RequestId};
 use crate::io::parts::{Part, to_read_pieces};
 use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use proto::bugs::Bug;
-use proto::flow::Lane;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::Run;
 use proto::{ChunkIndex, PageBuf, Payload, Ticket};
@@ -55,6 +55,7 @@ struct Request {
     fua: bool,
     /// The guest is expected to flush when this write has completed.
     precedes_flush: bool,
+    class: Class,
     /// A discard is only a hint: blocks that a drive has no space to discard are left unchanged.
     is_discard: bool,
     /// Operations that have ended have passed their locks on to the request.
@@ -161,6 +162,7 @@ impl Request {
             data,
             fua,
             precedes_flush: false,
+            class: Class::default(),
             is_discard,
             holds_locks: false,
             response,
@@ -328,6 +330,7 @@ pub(crate) struct Requests {
     requests: Arena<RequestId, Request>,
     flushes: VecDeque<PendingFlush>,
     pattern: FlushPattern,
+    classifier: Classifier,
     ops: Arena<OpId, Op>,
     lock: RangeLock,
     /// The writes in progress that are not short or began with a trial, with their bytes.
@@ -407,10 +410,9 @@ impl Requests {
         self.ops.contains(id)
     }
 
-    /// Returns the lane of an operation, which depends on the size of its whole request.
-    pub fn lane_of(&self, id: OpId) -> Lane {
-        let bytes = self.ops[id].request().map(|request| &self.requests[request].bytes);
-        bytes.map_or(Lane::Bulk, |bytes| Lane::of(bytes.end - bytes.start))
+    /// Returns the class of a guest's write, or `None` for the write of a job.
+    pub fn class_of(&self, id: OpId) -> Option<Class> {
+        self.ops[id].request().map(|request| self.requests[request].class)
     }
 
     /// Takes a new guest request. `last_acknowledged` is the newest write that a flush must cover.
@@ -430,10 +432,13 @@ impl Requests {
             let reply = GuestReply::Done;
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
             self.pattern.on_flush();
+            self.classifier.on_flush();
             cx.flush_dirty = true;
             return;
         }
 
+        // A write-through volume gives FUA to all writes, so only the guest's own flag tells them apart.
+        let has_fua = matches!(request.op, GuestOp::Write { fua: true, .. });
         match Request::new(cx, request) {
             Err(error) => cx.complete(ticket, Err(error)),
             // A discard that covers no whole block has nothing to do.
@@ -441,6 +446,9 @@ impl Requests {
             Ok(mut request) => {
                 if request.writes() && !request.fua {
                     request.precedes_flush = self.pattern.on_write();
+                }
+                if request.writes() {
+                    request.class = self.classifier.on_write(&request.bytes, has_fua);
                 }
                 self.start_or_defer(cx, request);
             }
@@ -878,6 +886,9 @@ impl Requests {
     /// Completes a request after its last operation. A FUA request first waits for its flush.
     fn end_request(&mut self, cx: &mut Context, id: RequestId) {
         let request = self.requests.remove(id);
+        if request.writes() {
+            self.classifier.on_completed(&request.bytes);
+        }
         let ticket = request.ticket;
         let up_to = request.last_seq;
         let locked =

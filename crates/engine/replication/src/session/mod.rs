@@ -32,13 +32,14 @@ mod writes;
 use crate::clone::parents::Parents;
 use crate::context::{Context, Phase, TICK};
 use crate::event::{CloseReason, Effect, Event, Leases};
-use crate::io::backlog::Backlog;
+use crate::io::backlog::{Backlog, Lane};
 use crate::io::credits::Credits;
 use crate::io::flush::Flusher;
 use crate::io::partial_blocks::PartialBlocks;
 use crate::io::reads::Reads;
 use crate::io::requests::Requests;
 use crate::io::window::WriteWindow;
+use crate::io::write_class::{COMMIT_MAX, Pattern};
 use crate::io::zeroes::ScanBudget;
 use crate::jobs::Jobs;
 use crate::keyring::Keyring;
@@ -57,7 +58,6 @@ use crate::request::GuestError;
 use crate::rpc::Token;
 use loading::Loading;
 use proto::control::Attached;
-use proto::flow::Lane;
 use proto::{NodeId, Span, Time};
 use status::Waits;
 
@@ -278,9 +278,15 @@ impl Session {
         Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
     }
 
-    /// The lane of the next unsent write, or `None` if no write waits.
-    pub fn next_write_lane(&self) -> Option<Lane> {
-        self.backlog.first().map(|(lane, _)| lane)
+    /// Whether a program probably waits for the next unsent write.
+    pub fn is_next_write_urgent(&self) -> bool {
+        matches!(self.backlog.first(), Some((Lane::Guest(class), _)) if class.is_urgent())
+    }
+
+    /// Whether the next unsent write is a commit, and more data is ahead of it than any commit has itself.
+    pub fn is_commit_behind_bulk_data(&self) -> bool {
+        self.window.unfinished_bytes() > COMMIT_MAX
+            && matches!(self.backlog.first(), Some((Lane::Guest(class), _)) if class.pattern == Pattern::Commit)
     }
 
     /// Returns the bytes of the writes of whole extents that all required replicas have acknowledged since
