@@ -8,7 +8,8 @@
 //! # Hostile guests
 //!
 //! The guest can change its memory at any time. Each descriptor, header and byte of data is therefore read once, into
-//! private memory, and is validated there. Every access is checked against the regions that the hypervisor has shared.
+//! private memory, and is validated there. An earlier look at a waiting request decides only when it starts. Every
+//! access is checked against the regions that the hypervisor has shared.
 //! A bad request fails with an error status. If it has no usable status byte, the result is a [`Fault`], which stops
 //! that queue only. If the shared memory itself fails, all queues of that device stop.
 #![forbid(unsafe_code)]
@@ -21,6 +22,7 @@ mod inflight;
 mod memory;
 mod queue;
 mod request;
+mod waiting;
 
 pub use crate::virtio::chain::QUEUE_SIZE_MAX;
 pub use crate::virtio::memory::Layout;

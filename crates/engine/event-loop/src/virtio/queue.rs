@@ -11,7 +11,8 @@ use crate::virtio::chain::{self, Buffers, QUEUE_SIZE_MAX, Table};
 use crate::virtio::fault::Fault;
 use crate::virtio::inflight::Tracker;
 use crate::virtio::memory::Layout;
-use crate::virtio::request::{Decoded, Status};
+use crate::virtio::request::{Decoded, Status, peek_range};
+use crate::virtio::waiting::Waiting;
 use crate::virtio::{Disk, Inflight, Memory, Request};
 use replication::{GuestError, GuestOp, GuestReply};
 use std::collections::VecDeque;
@@ -36,6 +37,7 @@ pub struct Queue {
     tracker: Option<Tracker>,
     /// The heads that an earlier process left unfinished, oldest first.
     recovered: VecDeque<u16>,
+    waiting: Waiting,
     /// Without a tracker, the requests that are not in the used ring yet, oldest first. A finished one has its head and
     /// the number of bytes written.
     unpublished: VecDeque<Option<(u16, u32)>>,
@@ -87,6 +89,7 @@ impl Queue {
             ring,
             tracker,
             recovered: recovered.into(),
+            waiting: Waiting::default(),
             unpublished: VecDeque::new(),
             in_flight: 0,
             descriptors_read: 0,
@@ -101,10 +104,7 @@ impl Queue {
     /// Fails if the driver has violated the format. Afterwards, only the requests in flight may be completed.
     pub fn take(&mut self, memory: &Memory, disk: &Disk) -> Result<Next, Fault> {
         let Some(head) = self.next_head(memory)? else { return Ok(Next::Empty) };
-        let mut output = self.spare_outputs.pop().unwrap_or_default();
-        let table = Table { address: self.ring.desc_table(), entries: self.ring.size().into() };
-        self.descriptors_read += chain::walk(memory, table, head, &mut self.input, &mut output)? as u64;
-        let status_address = output.pop_byte().ok_or(Fault::NoStatus)?;
+        let (output, status_address) = self.walk(memory, head)?;
         let mut request = Request { head, output, status_address, position: self.reserve_position()? };
 
         let capacity = request.output.len();
@@ -120,6 +120,35 @@ impl Queue {
         Ok(Next::Completed)
     }
 
+    /// Moves the next request of the ring to those that wait, where a small one can overtake large ones. Returns false if
+    /// there is none, or if it must keep its place.
+    ///
+    /// # Errors
+    /// Fails as [`Queue::take`] does.
+    pub fn look_ahead(&mut self, memory: &Memory) -> Result<bool, Fault> {
+        // Without a tracker, requests are published in order, so overtaking would gain nothing. The limit stops a driver
+        // that offers the same head again and again.
+        let has_room = self.waiting.is_open() && self.waiting.len() < self.ring.size().into();
+        if self.tracker.is_none() || !self.recovered.is_empty() || !has_room {
+            return Ok(false);
+        }
+
+        let Some(head) = self.pop_ring(memory)? else { return Ok(false) };
+        let (output, _) = self.walk(memory, head)?;
+        self.waiting.push(head, peek_range(memory, &mut self.input, &output));
+        self.spare_outputs.push(output);
+        Ok(true)
+    }
+
+    /// Reads a request's readable buffers into `self.input`. Returns the writable ones, and the address of the status byte.
+    fn walk(&mut self, memory: &Memory, head: u16) -> Result<(Buffers, u64), Fault> {
+        let mut output = self.spare_outputs.pop().unwrap_or_default();
+        let table = Table { address: self.ring.desc_table(), entries: self.ring.size().into() };
+        self.descriptors_read += chain::walk(memory, table, head, &mut self.input, &mut output)? as u64;
+        let status_address = output.pop_byte().ok_or(Fault::NoStatus)?;
+        Ok((output, status_address))
+    }
+
     /// Returns the position in the used ring for the next request. Without a tracker, it also reserves that position.
     fn reserve_position(&mut self) -> Result<u16, Fault> {
         let waiting = u16::try_from(self.unpublished.len()).ok().filter(|count| *count < self.ring.size());
@@ -130,11 +159,16 @@ impl Queue {
         Ok(position)
     }
 
-    /// Takes the head of the next request, and marks it as in flight.
+    /// Takes the head of the request that is to start next.
     fn next_head(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
-        if let Some(head) = self.recovered.pop_front() {
-            return Ok(Some(head));
+        match self.recovered.pop_front().or_else(|| self.waiting.pop()) {
+            Some(head) => Ok(Some(head)),
+            None => self.pop_ring(memory),
         }
+    }
+
+    /// Takes the next head from the available ring, and marks it as unfinished.
+    fn pop_ring(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
         let pop = |ring: &mut virtio_queue::Queue| -> Result<Option<u16>, Fault> {
             let head = memory.access(|guest| {
                 ring.iter(guest).map(|mut chains| chains.next().map(|chain| chain.head_index()))
@@ -230,10 +264,10 @@ impl Queue {
         matches!(memory.access(|guest| self.ring.needs_notification(guest)), Ok(Ok(true)))
     }
 
-    /// Returns whether [`Queue::take`] would return a request of an earlier process.
+    /// Returns whether a request has left the available ring but has not started. It may be one of an earlier process.
     #[must_use]
-    pub fn is_recovering(&self) -> bool {
-        !self.recovered.is_empty()
+    pub fn has_unstarted(&self) -> bool {
+        !self.recovered.is_empty() || self.waiting.len() > 0
     }
 
     /// Returns the number of requests that wait for [`Queue::complete`].

@@ -11,6 +11,7 @@ use crate::virtio::{Disk, Memory, SERIAL_MAX};
 use proto::PageBuf;
 use proto::limits::{BLOCK, EXTENT, REQUEST_MAX, SECTOR};
 use replication::{GuestData, GuestOp, ReadPiece};
+use std::ops::Range;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
     VIRTIO_BLK_T_WRITE_ZEROES, VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
@@ -38,6 +39,34 @@ pub(crate) enum Decoded {
     Done,
 }
 
+/// Returns the bytes of the volume that a request concerns, without validating it. The range is empty if the request
+/// has none, or if it cannot be read.
+pub(crate) fn peek_range(memory: &Memory, input: &mut Buffers, output: &Buffers) -> Range<u64> {
+    let mut peek = || -> Result<(u64, u64), Fault> {
+        let (kind, sector) = read_header(memory, input)?;
+        Ok(match kind {
+            VIRTIO_BLK_T_IN => (sector, output.len() as u64),
+            VIRTIO_BLK_T_OUT => (sector, input.len() as u64),
+            VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES => {
+                let sector = u64::from_le_bytes(read(memory, input)?);
+                let sectors = u32::from_le_bytes(read(memory, input)?);
+                (sector, u64::from(sectors) * SECTOR as u64)
+            }
+            _ => (0, 0),
+        })
+    };
+    let (sector, len) = peek().unwrap_or_default();
+    let offset = sector.saturating_mul(SECTOR as u64);
+    offset..offset.saturating_add(len)
+}
+
+/// Reads the type and the first sector of a request.
+fn read_header(memory: &Memory, input: &mut Buffers) -> Result<(u32, u64), Fault> {
+    let kind = u32::from_le_bytes(read(memory, input)?);
+    let _priority: [u8; 4] = read(memory, input)?;
+    Ok((kind, u64::from_le_bytes(read(memory, input)?)))
+}
+
 /// A request that was taken from a queue. It must be passed to [`Queue::complete`](crate::virtio::Queue::complete).
 #[derive(Debug)]
 pub struct Request {
@@ -61,10 +90,7 @@ impl Request {
         disk: &Disk,
         input: &mut Buffers,
     ) -> Result<Decoded, Status> {
-        let kind = u32::from_le_bytes(read(memory, input)?);
-        let _priority: [u8; 4] = read(memory, input)?;
-        let sector = u64::from_le_bytes(read(memory, input)?);
-
+        let (kind, sector) = read_header(memory, input)?;
         match kind {
             VIRTIO_BLK_T_IN => decode_read(disk, sector, self.output.len()),
             // A read-only socket can serve a writable volume, so nothing later would refuse these.

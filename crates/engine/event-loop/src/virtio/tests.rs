@@ -194,7 +194,7 @@ fn successor_repeats_exactly_the_unfinished_requests_in_order() {
             file.write_all_at(&before, 0).unwrap();
         }
         guest.restart(&inflight);
-        assert!(guest.queue.is_recovering());
+        assert!(guest.queue.has_unstarted());
         assert_eq!([(); 3].map(|()| guest.operation().0.head), [9, 3, 0]);
         assert!(matches!(guest.take(), Ok(Next::Empty)));
     }
@@ -287,4 +287,26 @@ fn queue_without_inflight_tracking_publishes_in_order() {
     assert_eq!(guest.driver.used(), [(6, 1)]);
     guest.complete(second, Ok(GuestReply::Done));
     assert_eq!(guest.driver.used(), [(6, 1), (0, 1), (3, 1)]);
+}
+
+#[test]
+fn small_request_overtakes_those_that_wait_and_they_survive_a_crash() {
+    let inflight =
+        Inflight::map(shared_file(Inflight::bytes(2, Driver::LAYOUT.size)), 0, 2, Driver::LAYOUT.size)
+            .unwrap();
+    let mut guest = Guest::new();
+    guest.restart(&inflight);
+    for (head, sector, len) in [(0, 0, 0x20000), (3, 1024, 0x20000), (6, 4096, 512)] {
+        guest.submit(head, OUT, sector, DATA, len);
+    }
+    while guest.queue.look_ahead(&guest.driver.0).unwrap() {}
+
+    let (request, op) = guest.operation();
+    assert!(matches!(op, GuestOp::Write { len: 512, .. }), "{op:?}");
+    guest.complete(request, Ok(GuestReply::Done));
+    assert_eq!(guest.driver.used(), [(6, 1)]);
+
+    guest.restart(&inflight);
+    assert_eq!([(); 2].map(|()| guest.operation().0.head), [0, 3]);
+    assert!(matches!(guest.take(), Ok(Next::Empty)));
 }

@@ -95,9 +95,9 @@ impl Slot {
         }
         let (queue, _) = self.running.as_mut()?;
 
-        // The requests of an earlier process count as taken already, so they must complete before the queue stops.
+        // The queue's base is past the requests that have left the ring, so they must complete before the queue stops.
         let wanted =
-            if self.stopped.is_some() { queue.is_recovering() } else { self.enabled && self.has_requests };
+            if self.stopped.is_some() { queue.has_unstarted() } else { self.enabled && self.has_requests };
         if wanted { Some(queue) } else { None }
     }
 
@@ -143,6 +143,8 @@ pub(super) struct Device {
     descriptors_read: u64,
     /// Whether the budget has left requests for the next iteration.
     yielded: bool,
+    /// Whether requests have been left in the queues for lack of credit. They are then sorted before any of them starts.
+    is_backlogged: bool,
     /// The socket for messages to the hypervisor.
     backchannel: Option<OwnedFd>,
     /// The size that the hypervisor has read last, in bytes.
@@ -178,6 +180,7 @@ impl Device {
             budget_time: Time::ZERO,
             descriptors_read: 0,
             yielded: false,
+            is_backlogged: false,
             backchannel: None,
             known_size: 0,
             is_fenced: false,
@@ -452,14 +455,28 @@ impl Device {
 
         for position in (self.first_slot..self.slots.len()).chain(0..self.first_slot) {
             let index = u8::try_from(position).expect("a queue's index has eight bits");
+            // A queue that is stopping must not take further requests from its ring.
+            let mut looks_ahead = self.is_backlogged && self.slots[position].stopped.is_none();
             while let Some(queue) = self.slots[position].source() {
                 self.yielded = self.descriptors_read >= DESCRIPTORS_PER_ITERATION;
-                if self.yielded || !cx.hub.has_credit(export) {
+                let has_credit = cx.hub.has_credit(export);
+                if self.yielded || !has_credit {
+                    self.is_backlogged |= !has_credit;
                     self.first_slot = (position + 1) % self.slots.len();
                     return;
                 }
 
                 let before = queue.descriptors_read();
+                if looks_ahead {
+                    let result = queue.look_ahead(&self.memory);
+                    self.descriptors_read += queue.descriptors_read() - before;
+                    looks_ahead = result == Ok(true);
+                    if let Err(fault) = result {
+                        self.fail(index, fault);
+                    }
+                    continue;
+                }
+
                 let next = queue.take(&self.memory, &self.disk);
                 self.descriptors_read += queue.descriptors_read() - before;
                 match next {
@@ -476,6 +493,7 @@ impl Device {
                 }
             }
         }
+        self.is_backlogged = false;
     }
 
     pub fn complete(
