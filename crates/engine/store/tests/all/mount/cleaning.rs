@@ -90,9 +90,10 @@ fn a_block_that_is_overwritten_while_it_is_copied_keeps_its_new_data() {
 #[test]
 fn a_failed_read_of_the_cleaner_is_retried_block_by_block() {
     let mut bench = dense(false);
-    let mut reads = bench.withhold(IDLE, is_read);
-    bench.event(Event::Io { io: reads.remove(0).0, result: IoResult::Failed(5) });
-    bench.release(reads);
+    let [(io, IoOp::Read { blocks: 16, .. })] = bench.withhold(IDLE, is_read)[..] else {
+        panic!("one I/O should read the adjacent pages")
+    };
+    bench.event(Event::Io { io, result: IoResult::Failed(5) });
     bench.rest();
     assert_eq!((bench.store.usage().loose_blocks, bench.store.usage().bad_blocks_found), (0, 0));
     assert_eq!(bench.fills(0, 16), [Some(2); 16]);
@@ -102,8 +103,12 @@ fn a_failed_read_of_the_cleaner_is_retried_block_by_block() {
 fn a_block_that_is_unreadable_only_once_is_not_lost() {
     let mut bench = dense(false);
     let offset = bench.offset(0);
+    let includes_block = |op: &IoOp| match *op {
+        IoOp::Read { offset: start, blocks } => (start..start + u64::from(blocks) * 4096).contains(&offset),
+        _ => false,
+    };
     for _ in ["with its neighbors", "alone"] {
-        let reads = bench.withhold(IDLE, |op| matches!(op, IoOp::Read { offset: at, .. } if *at == offset));
+        let reads = bench.withhold(IDLE, includes_block);
         bench.store.handle(bench.now, Event::Io { io: reads[0].0, result: IoResult::Failed(5) });
     }
     bench.settle();

@@ -6,11 +6,13 @@
 //! 1. *Resolve* each block to the newest layer of the view that has it. The block is either *loose* in a page
 //!    of its own, or in the layer's *home*. In a *packed* home it is a compressed *frame*. A *zero marker*
 //!    stands for a layer of zeroes.
-//! 2. Read the pages, and at the same time any *rows* (the 16 checksums of a home) that are not in memory.
+//! 2. Read the pages in [`segments`], and at the same time any *rows* (the 16 checksums of a home) that are not in memory.
 //! 3. Decompress the frames, verify every block, and report the bad ones.
 //!
 //! Reads never wait for writes: their pages are *pinned*, so nothing reuses or overwrites them in the
 //! meantime.
+
+mod segments;
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
@@ -32,6 +34,7 @@ use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
 use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
+use segments::Wanted;
 use slab::Slab;
 use std::ops::Range;
 
@@ -284,7 +287,9 @@ pub(crate) struct ReadJob {
     blocks: Vec<ResolvedBlock>,
     /// The number of requested blocks.
     count: usize,
-    /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
+    /// The pages of `blocks`, in their order on the drive.
+    pages: Vec<Wanted>,
+    /// The ranges of `pages` that one I/O each reads.
     segments: Vec<Range<usize>>,
     /// The number of I/Os and checksum pages that the job waits for.
     in_flight: usize,
@@ -380,14 +385,18 @@ impl Reader {
     ) -> Option<ReadJob> {
         let job = &mut self.jobs[key];
         let range = job.segments[segment].clone();
+        let pages = &job.pages[range.clone()];
         job.in_flight -= 1;
 
         match result {
-            IoResult::Read(bytes) if bytes.blocks() == range.len() => {
-                for (index, block) in job.blocks[range].iter_mut().enumerate() {
-                    block.bytes = Some(bytes.slice(index, 1));
+            IoResult::Read(bytes) if bytes.blocks() == segments::length(pages) => {
+                for (position, block) in segments::positions(pages) {
+                    job.blocks[block].bytes = Some(bytes.slice(position, 1));
                 }
-                let is_only_buffer = job.segments.len() == 1 && job.blocks.len() == job.count;
+                let is_only_buffer = job.segments.len() == 1
+                    && job.blocks.len() == job.count
+                    && pages.len() == bytes.blocks()
+                    && pages.is_sorted_by_key(|page| page.block);
                 job.single_buffer = if is_only_buffer { Some(bytes) } else { None };
             }
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
@@ -397,11 +406,11 @@ impl Reader {
 
             // The sector is unreadable, or the read was short.
             _ if range.len() == 1 => {
-                job.blocks[range.start].state = BlockState::Bad;
-                job.unreadable.push(range.start);
+                job.blocks[pages[0].block].state = BlockState::Bad;
+                job.unreadable.push(pages[0].block);
             }
             _ => {
-                // Retry each block separately, so that one bad sector does not fail its neighbors.
+                // Retry each block separately, so that one bad sector does not fail its neighbors. That leaves out the gaps.
                 for index in range {
                     job.segments.push(index..index + 1);
                     job.submit_segment(cx, key, job.segments.len() - 1);
@@ -444,6 +453,7 @@ impl ReadJob {
             first,
             count: blocks.len(),
             blocks,
+            pages: Vec::new(),
             segments: Vec::new(),
             in_flight: 0,
             single_buffer: None,
@@ -540,23 +550,19 @@ impl ReadJob {
         [head].into_iter().chain(rest.chunks(extent))
     }
 
-    /// Pins the pages, and divides them into segments that are adjacent on the drive.
+    /// Pins the pages, and divides them into segments.
     fn pin_and_divide(&mut self, disk: &mut Disk) {
-        let mut expected = None;
-        for (index, block) in self.blocks.iter().enumerate() {
-            let Some(page) = block.page else {
-                expected = None;
-                continue;
-            };
-            disk.space.pin(page);
-
-            let offset = disk.layout.data(page);
-            match self.segments.last_mut() {
-                Some(segment) if expected == Some(offset) => segment.end += 1,
-                _ => self.segments.push(index..index + 1),
+        for (block, resolved) in self.blocks.iter().enumerate() {
+            if let Some(page) = resolved.page {
+                disk.space.pin(page);
+                self.pages.push(Wanted { offset: disk.layout.data(page), block });
             }
-            expected = Some(offset + BLOCK as u64);
         }
+
+        // A request reads at most 1.5 times its bytes. Background work is in no hurry, and reads nothing in vain.
+        let spare =
+            if matches!(self.purpose, Purpose::Read { .. }) { self.pages.len() as u64 / 2 } else { 0 };
+        self.segments = segments::divide(&mut self.pages, spare);
     }
 
     /// Appends the pages that hold the frames, and pins the rows of their homes. Neighboring frames share a
@@ -607,9 +613,9 @@ impl ReadJob {
     }
 
     fn submit_segment(&mut self, cx: &mut Context, key: usize, segment: usize) {
-        let blocks = &self.blocks[self.segments[segment].clone()];
-        let offset = cx.disk().layout.data(blocks[0].page.expect("a segment's blocks are on the drive"));
-        let blocks = u32::try_from(blocks.len()).expect("at most the blocks of a chunk");
+        let pages = &self.pages[self.segments[segment].clone()];
+        let offset = pages[0].offset;
+        let blocks = u32::try_from(segments::length(pages)).expect("at most the blocks of a chunk");
         self.in_flight += 1;
         cx.submit(Job::Read { job: key, segment }, IoOp::Read { offset, blocks });
     }
