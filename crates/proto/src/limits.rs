@@ -161,6 +161,9 @@ const _: () = assert!(COPIES_MAX as usize + 2 <= MEMBERS_MAX);
 pub const EXPORT_CREDIT_BYTES: usize = 32 << 20;
 /// The maximum number of requests in flight on one export connection.
 pub const EXPORT_CREDIT_REQUESTS: usize = 1024;
+/// Bulk data makes way for a while after a read or write of at most this many blocks. That covers the pages of common
+/// databases.
+pub const SMALL_BLOCKS_MAX: u32 = 4;
 
 /// After a jump, plans delete no snapshots for this long, so that a wrong clock can be corrected first.
 pub const JUMP_HOLD_MS: u64 = 60 * 60_000;

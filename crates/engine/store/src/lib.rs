@@ -45,7 +45,7 @@
 //! | --- | --- |
 //! | `event.rs` | the interface |
 //! | `store.rs`, `context.rs`, `state.rs` | the parts of the store and the state that they share |
-//! | `write/`, `read.rs` | the data path |
+//! | `write/`, `read/` | the data path |
 //! | `journal.rs`, `checkpoint/` | the ring, and how it is emptied |
 //! | `recovery/` | mounting and replay |
 //! | `table/` | the layers, the block map and the checksums |

@@ -312,6 +312,7 @@ impl Store {
             return next;
         }
 
+        next = next.min(self.reader.deadline());
         if self.can_seal() {
             let has_work = cx.intake.has_queued() || cx.is_backlog_due();
             next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
@@ -360,6 +361,7 @@ impl Store {
 
     /// Starts the journal writes and the flush that this iteration's requests need.
     fn advance_guest_io(&mut self) {
+        self.advance_reads();
         self.admit_unblocked();
         if self.cx.intake.take_seal_request() {
             self.seal_batches();
@@ -377,6 +379,7 @@ impl Store {
         if self.cx.phase == Phase::Mounting {
             self.advance_mount();
         }
+        self.advance_reads();
         if !self.cx.phase.is_mounted() || self.on_loss == OnLoss::Skip {
             return;
         }
@@ -416,6 +419,14 @@ impl Store {
         }
         if self.cx.phase.is_mounted() {
             self.background_timer.on_pass(self.cx.now, self.background_deadline());
+        }
+    }
+
+    fn advance_reads(&mut self) {
+        while self.cx.phase.is_mounted()
+            && let Some(job) = self.reader.advance(&mut self.cx, &mut self.reporter)
+        {
+            self.finish_read(&job);
         }
     }
 
@@ -636,7 +647,8 @@ impl Store {
         }
 
         // The next mount will not read the journal, so the last checkpoint must include every entry.
-        if self.cx.intake.is_empty() && self.cx.backlog.is_empty() && !self.cx.has_io_in_flight() {
+        let is_quiet = !self.cx.has_io_in_flight() && self.reader.is_idle();
+        if self.cx.intake.is_empty() && self.cx.backlog.is_empty() && is_quiet {
             self.cx.phase = Phase::MarkingClean;
             self.checkpointer.amend().clean = true;
         }

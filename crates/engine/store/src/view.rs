@@ -649,6 +649,11 @@ impl Store {
         self.cx.replayed().map(|disk| self.survey.reports(disk, &self.reporter.untracked)).unwrap_or_default()
     }
 
+    /// Returns the number of blocks that have been decompressed since the mount.
+    pub fn decompressed_blocks(&self) -> u64 {
+        self.reader.frames_decoded
+    }
+
     /// Returns true if garbage collection is about to free layers.
     pub fn is_freeing(&self) -> bool {
         self.collector.is_freeing()
@@ -662,7 +667,8 @@ impl Store {
     }
 
     fn has_background_work(&self, disk: &Disk) -> bool {
-        !self.collector.is_idle()
+        !self.reader.is_idle()
+            || !self.collector.is_idle()
             || !self.reclaimer.is_idle()
             || !self.deleter.is_idle()
             || !self.cx.backlog.is_empty()

@@ -13,13 +13,11 @@
 //! `docs/guides/tuning.md` describes this to operators as *fair sharing*.
 
 use proto::flow::{DelayWindow, Sample};
-use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
+use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT, SMALL_BLOCKS_MAX};
 use proto::message::{Request, RequestFrame};
 use proto::{BranchId, Map, RecordKind, Span, Time};
 use replication::Session;
 
-/// A read or write of at most this many blocks is small. This covers the pages of common databases.
-const SMALL_BLOCKS_MAX: u32 = 4;
 /// How long a small request counts as recent.
 const ACTIVE_FOR: Span = Span::millis(50);
 /// A session is asked to slow down at most once in this time.

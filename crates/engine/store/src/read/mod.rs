@@ -11,7 +11,11 @@
 //!
 //! Reads never wait for writes: their pages are *pinned*, so nothing reuses or overwrites them in the
 //! meantime.
+//!
+//! Bulk reads must not delay small requests. They wait for a [`budget`] before the second step, and share a limit on the
+//! frames that one iteration of the event loop decompresses.
 
+mod budget;
 mod segments;
 
 use crate::background::bad_blocks::BadBlockReporter;
@@ -29,17 +33,23 @@ use crate::replica::read_back::PendingStep;
 use crate::state::Disk;
 use crate::table::rows::{Copies, page_of};
 use crate::write::op::ReplyTo;
+use budget::Budget;
 use proto::Map;
 use proto::checksum::{Checksum, xxh3};
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH, SMALL_BLOCKS_MAX};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
-use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
+use proto::work::step_size;
+use proto::{BlockRange, BranchId, Generation, PageBuf, Payload, Refusal, Span, Time, Version};
 use segments::Wanted;
 use slab::Slab;
+use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Maximum extents in one `Verify` request.
 const MAX_VERIFY_EXTENTS: u32 = 256;
+
+/// The frames of bulk reads that one iteration of the event loop decompresses. That takes about 0.3 ms.
+const FRAMES_PER_ITERATION: usize = 64;
 
 /// Linux's number for an I/O error.
 pub(crate) const EIO: i32 = 5;
@@ -297,6 +307,10 @@ pub(crate) struct ReadJob {
     single_buffer: Option<Payload>,
     /// The indexes in `blocks` that the device could not read.
     unreadable: Vec<usize>,
+    /// The part of the budget that the job takes once it has started. It is 0 unless the job is a bulk read.
+    cost: usize,
+    /// The number of requested blocks that decompression has passed, and the number of frames' pages that it is done with.
+    decoded: (usize, usize),
 }
 
 /// The reads in flight.
@@ -306,10 +320,17 @@ pub(crate) struct Reader {
     /// Each checksum page that is being loaded, with each job that waits for it.
     waiting: Map<u32, Vec<usize>>,
     codec: Codec,
+    budget: Budget,
+    /// The jobs that have all their pages, and wait to be decompressed.
+    decoding: VecDeque<usize>,
+    /// The time of the latest iteration that has decompressed such jobs, and the frames that it may still do.
+    iteration: (Time, usize),
+    /// The frames that have been decompressed since the mount.
+    pub frames_decoded: u64,
 }
 
 impl Reader {
-    /// Submits the I/Os of a job. If it needs none, the job is finished and is returned immediately.
+    /// Starts a job. If it needs no I/O, the job is finished and is returned immediately.
     pub fn start(
         &mut self,
         cx: &mut Context,
@@ -319,12 +340,72 @@ impl Reader {
         job.add_frame_pages(cx.disk_mut());
         job.pin_and_divide(cx.disk_mut());
 
+        if let Some(branch) = job.bulk_reader() {
+            let cost = budget::cost(job.count * BLOCK, job.segments.len());
+            let key = self.jobs.insert(ReadJob { cost, ..job });
+            self.budget.push(cx.now, branch, key, cost);
+            self.start_bulk_reads(cx);
+            return None;
+        }
+
         let key = self.jobs.insert(job);
+        self.submit(cx, key);
+        self.take_if_finished(cx, reporter, key)
+    }
+
+    fn submit(&mut self, cx: &mut Context, key: usize) {
         for segment in 0..self.jobs[key].segments.len() {
             self.jobs[key].submit_segment(cx, key, segment);
         }
         self.find_checksums(cx, key);
-        self.take_if_finished(cx, reporter, key)
+    }
+
+    fn start_bulk_reads(&mut self, cx: &mut Context) {
+        while let Some(key) = self.budget.pop(cx.now) {
+            self.submit(cx, key);
+        }
+    }
+
+    /// Notes a guest's read or write of `blocks`. Bulk reads make way for a while if it is small.
+    pub fn on_guest_io(&mut self, now: Time, blocks: u32) {
+        if blocks <= SMALL_BLOCKS_MAX {
+            self.budget.on_small_request(now);
+        }
+    }
+
+    /// Starts the bulk reads that have waited for too long, and decompresses what this iteration may. Returns the next job
+    /// that is finished.
+    pub fn advance(&mut self, cx: &mut Context, reporter: &mut BadBlockReporter) -> Option<ReadJob> {
+        self.start_bulk_reads(cx);
+        let key = *self.decoding.front()?;
+
+        // All events of an iteration have the same time.
+        if self.iteration.0 != cx.now {
+            self.iteration = (cx.now, step_size(FRAMES_PER_ITERATION));
+        }
+        self.iteration.1 -= self.decode(cx, key, self.iteration.1);
+        if self.jobs[key].has_frames_left() {
+            return None;
+        }
+        self.decoding.pop_front();
+        Some(self.finish(cx, reporter, key))
+    }
+
+    /// Returns when [`advance`](Self::advance) next has work.
+    pub fn deadline(&self) -> Time {
+        if self.decoding.is_empty() { self.budget.deadline() } else { self.iteration.0 + Span(1) }
+    }
+
+    /// Returns whether no job is unfinished. A job can be without any I/O in flight.
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Decompresses up to `limit` frames of a job, and returns their number.
+    fn decode(&mut self, cx: &mut Context, key: usize, limit: usize) -> usize {
+        let frames = self.jobs[key].decode_frames(cx.disk_mut(), &mut self.codec, limit);
+        self.frames_decoded += frames as u64;
+        frames
     }
 
     /// Completes a job's checksums from the rows in memory, and loads the pages of the others. A row may be
@@ -420,19 +501,33 @@ impl Reader {
         self.take_if_finished(cx, reporter, key)
     }
 
-    /// Removes a job that has no I/O in flight, and reports the bad blocks that it found.
+    /// Finishes a job if it has no I/O in flight, unless it must wait for its turn to be decompressed.
     fn take_if_finished(
         &mut self,
         cx: &mut Context,
         reporter: &mut BadBlockReporter,
         key: usize,
     ) -> Option<ReadJob> {
-        if self.jobs[key].in_flight > 0 {
+        let job = &self.jobs[key];
+        if job.in_flight > 0 {
+            return None;
+        }
+        if job.has_frames_left() && job.count > BLOCKS_PER_EXTENT as usize {
+            self.decoding.push_back(key);
             return None;
         }
 
+        self.decode(cx, key, usize::MAX);
+        Some(self.finish(cx, reporter, key))
+    }
+
+    /// Removes a job that has all its bytes, and reports the bad blocks that it found.
+    fn finish(&mut self, cx: &mut Context, reporter: &mut BadBlockReporter, key: usize) -> ReadJob {
         let mut job = self.jobs.remove(key);
-        job.decode_frames(cx.disk_mut(), &mut self.codec);
+        if job.cost > 0 {
+            self.budget.finish(job.cost);
+            self.start_bulk_reads(cx);
+        }
         job.verify(cx);
         job.report_findings(cx, reporter);
 
@@ -442,7 +537,7 @@ impl Reader {
                 *block = ResolvedBlock::ABSENT;
             }
         }
-        Some(job)
+        job
     }
 }
 
@@ -458,6 +553,8 @@ impl ReadJob {
             in_flight: 0,
             single_buffer: None,
             unreadable: Vec::new(),
+            cost: 0,
+            decoded: (0, 0),
         }
     }
 
@@ -550,6 +647,14 @@ impl ReadJob {
         [head].into_iter().chain(rest.chunks(extent))
     }
 
+    /// Returns the branch if the job is a bulk read that needs the drive. Resyncs and background work pace themselves.
+    fn bulk_reader(&self) -> Option<BranchId> {
+        let (Purpose::Read { to, resync: false } | Purpose::Verify { to, .. }) = &self.purpose else {
+            return None;
+        };
+        (self.count >= BLOCKS_PER_EXTENT as usize && !self.segments.is_empty()).then_some(to.branch)
+    }
+
     /// Pins the pages, and divides them into segments.
     fn pin_and_divide(&mut self, disk: &mut Disk) {
         for (block, resolved) in self.blocks.iter().enumerate() {
@@ -579,37 +684,55 @@ impl ReadJob {
         }
     }
 
-    /// Undoes [`ReadJob::add_frame_pages`], and gives each block with a frame its bytes, or marks it as bad.
-    fn decode_frames(&mut self, disk: &mut Disk, codec: &mut Codec) {
-        if self.blocks.len() == self.count {
-            return;
-        }
-        let pages = self.blocks.split_off(self.count);
-        for page in pages.iter().filter_map(|item| item.page) {
-            disk.space.unpin(page);
+    fn has_frames_left(&self) -> bool {
+        self.blocks.len() > self.count
+    }
+
+    /// Gives up to `limit` further blocks with a frame their bytes, or marks them as bad, and returns their number. After
+    /// the last one, it undoes [`ReadJob::add_frame_pages`].
+    fn decode_frames(&mut self, disk: &mut Disk, codec: &mut Codec, limit: usize) -> usize {
+        if !self.has_frames_left() {
+            return 0;
         }
 
-        // The frames come in the order in which their pages were appended.
-        let mut rest = &pages[..];
-        for (index, block) in self.blocks.iter_mut().enumerate() {
-            let Some(frame) = block.frame else { continue };
-            disk.space.unpin(block.layer.page(0));
-            let mut contents = [Some(&[][..]); 2];
-            for (page, content) in frame.pages().zip(&mut contents) {
-                // A frame begins in the page where the previous one has ended, or in the next.
-                if rest[0].page != Some(page) {
-                    rest = &rest[1..];
+        let (blocks, pages) = self.blocks.split_at_mut(self.count);
+        let (next_block, next_page) = &mut self.decoded;
+        let mut frames = 0;
+        while let Some(block) = blocks.get_mut(*next_block) {
+            if let Some(frame) = block.frame {
+                if frames == limit {
+                    return frames;
                 }
-                *content = rest[0].bytes.as_ref().map(Payload::bytes);
+                frames += 1;
+
+                // The frames come in the order in which their pages were appended.
+                let mut contents = [Some(&[][..]); 2];
+                for (page, content) in frame.pages().zip(&mut contents) {
+                    // A frame begins in the page where the previous one has ended, or in the next.
+                    if pages[*next_page].page != Some(page) {
+                        *next_page += 1;
+                    }
+                    *content = pages[*next_page].bytes.as_ref().map(Payload::bytes);
+                }
+                match contents {
+                    [Some(first), Some(second)] => block.bytes = codec.decode(frame, first, second),
+                    _ => self.unreadable.push(*next_block),
+                }
+                if block.bytes.is_none() {
+                    block.state = BlockState::Bad;
+                }
             }
-            match contents {
-                [Some(first), Some(second)] => block.bytes = codec.decode(frame, first, second),
-                _ => self.unreadable.push(index),
-            }
-            if block.bytes.is_none() {
-                block.state = BlockState::Bad;
-            }
+            *next_block += 1;
         }
+
+        // The pins last until now, so that a bad block is still reported at the place where it was read.
+        for block in blocks.iter().filter(|block| block.frame.is_some()) {
+            disk.space.unpin(block.layer.page(0));
+        }
+        for page in self.blocks.drain(self.count..).filter_map(|item| item.page) {
+            disk.space.unpin(page);
+        }
+        frames
     }
 
     fn submit_segment(&mut self, cx: &mut Context, key: usize, segment: usize) {

@@ -92,8 +92,11 @@ impl Store {
         let scope = frame.scope;
         let cx = &mut self.cx;
         self.watermarks.observe(cx, &scope);
-        if matches!(frame.request, Request::Write { .. } | Request::Read { .. }) {
+        if let Request::Write { record: Record { range, .. }, .. } | Request::Read { range, .. } =
+            frame.request
+        {
             self.collector.on_guest_io(cx.now);
+            self.reader.on_guest_io(cx.now, range.count);
         }
 
         match frame.request {
