@@ -19,10 +19,10 @@
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
+use super::gaps::{Gapped, join, without_gaps};
 use super::uncompared::{Candidate, UncomparedChoice, agree};
 use crate::index::{Arena, LookupId, SearchId};
-use crate::io::parts::{Part, ReadData, covers, to_parts};
-use crate::io::split::ChunkRange;
+use crate::io::parts::{Part, ReadData, covers, push_merged, to_parts};
 use crate::rpc::Token;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
@@ -167,6 +167,8 @@ struct Segment {
     search: SearchId,
     level: usize,
     pub(crate) range: BlockRange,
+    /// The blocks of `range` that are read in passing, and that the search gets elsewhere.
+    gaps: Vec<BlockRange>,
     /// The replicas that failed to deliver the range in this round. `unknown` counts those that do not know
     /// the view, and `bad` the in-sync ones on which the blocks are corrupt.
     tried: Vec<ReplicaLocation>,
@@ -181,11 +183,12 @@ struct Segment {
 }
 
 impl Segment {
-    fn new(search: SearchId, level: usize, range: BlockRange) -> Segment {
+    fn new(search: SearchId, level: usize, Gapped { range, gaps }: Gapped) -> Segment {
         Segment {
             search,
             level,
             range,
+            gaps,
             tried: vec![],
             unknown: 0,
             bad: 0,
@@ -287,7 +290,8 @@ impl Chain {
 
         for segment in displaced {
             if self.searches[segment.search].want.descends() {
-                self.start_segment(Segment::new(segment.search, same, segment.range));
+                let blocks = Gapped { range: segment.range, gaps: segment.gaps };
+                self.start_segment(Segment::new(segment.search, same, blocks));
             } else {
                 self.fail(&segment);
             }
@@ -346,8 +350,14 @@ impl Chain {
     }
 
     /// Starts a lookup at `level`. It ends with an [`Output::Done`] for `id`.
-    pub fn look_up(&mut self, now: Time, id: LookupId, level: usize, blocks: ChunkRange, want: Want) {
-        let (chunk, range) = blocks;
+    pub fn look_up(
+        &mut self,
+        now: Time,
+        id: LookupId,
+        level: usize,
+        (chunk, blocks): (ChunkIndex, impl Into<Gapped>),
+        want: Want,
+    ) {
         self.now = self.now.max(now);
         let search = self.searches.insert(Search {
             id,
@@ -357,7 +367,7 @@ impl Chain {
             outstanding: 1,
             failed: false,
         });
-        self.start_segment(Segment::new(search, level, range));
+        self.start_segment(Segment::new(search, level, blocks.into()));
     }
 
     pub fn connected(&mut self, now: Time, node: NodeId) {
@@ -559,10 +569,8 @@ impl Chain {
         if segment.range.end() > within_level {
             self.searches[segment.search].outstanding += 1;
             let beyond = BlockRange::new(within_level, segment.range.end() - within_level);
-            self.resolve(
-                &Segment { range: beyond, tried: vec![], uncompared: vec![], unconfirmed: vec![], ..segment },
-                BlockState::Absent,
-            );
+            let beyond = Gapped { range: beyond, gaps: segment.gaps.clone() };
+            self.resolve(&Segment::new(segment.search, segment.level, beyond), BlockState::Absent);
             segment.range = BlockRange::new(segment.range.first, within_level - segment.range.first);
         }
         self.request_segment(segment);
@@ -707,10 +715,11 @@ impl Chain {
         runs: &[Run],
         payload: Option<&Payload>,
     ) {
+        let parts = without_gaps(to_parts(segment.range, runs, payload), &segment.gaps);
+
         // Only an uncompared replica is asked twice in a round.
         if segment.tried.contains(&location) {
-            let parts = to_parts(segment.range, runs, payload).collect();
-            let is_confirmed = self.confirm(&mut segment, location, parts);
+            let is_confirmed = self.confirm(&mut segment, location, parts.clone());
             if !is_confirmed {
                 self.request_segment(segment);
                 return;
@@ -719,30 +728,31 @@ impl Chain {
 
         let search = &mut self.searches[segment.search];
         self.has_read_unproven |= self.levels[segment.level].unproven.remove(&(search.chunk, location));
-        let mut follow_ups: Vec<Segment> = vec![];
-        for part in to_parts(segment.range, runs, payload) {
-            let next = match (part.state, search.want) {
-                (BlockState::Absent, Want::Data | Want::States) => {
-                    Segment::new(segment.search, segment.level + 1, part.range)
-                }
-                (BlockState::Bad, Want::Data) => {
-                    let tried = segment.tried.iter().copied().chain([location]).collect();
-                    let in_sync = self.levels[segment.level].is_in_sync(search.chunk, location);
-                    let bad = segment.bad + usize::from(in_sync);
-                    let uncompared = segment.uncompared.clone();
-                    Segment { range: part.range, tried, bad, uncompared, unconfirmed: vec![], ..segment }
-                }
-                _ => {
-                    search.parts.push(Part { level: Some(self.levels[segment.level].level.branch), ..part });
-                    continue;
-                }
-            };
-            match follow_ups.last_mut() {
-                Some(last) if last.level == next.level && last.range.end() == next.range.first => {
-                    last.range.count += next.range.count
-                }
-                _ => follow_ups.push(next),
+        let (mut absent, mut corrupt) = (vec![], vec![]);
+        for part in parts {
+            match (part.state, search.want) {
+                (BlockState::Absent, Want::Data | Want::States) => push_merged(&mut absent, part.range),
+                (BlockState::Bad, Want::Data) => push_merged(&mut corrupt, part.range),
+                _ => search.parts.push(Part { level: Some(self.levels[segment.level].level.branch), ..part }),
             }
+        }
+
+        let descend = |blocks| Segment::new(segment.search, segment.level + 1, blocks);
+        let mut follow_ups = Vec::from_iter(join(&absent).into_iter().map(descend));
+        for range in corrupt {
+            let tried = segment.tried.iter().copied().chain([location]).collect();
+            let bad =
+                segment.bad + usize::from(self.levels[segment.level].is_in_sync(search.chunk, location));
+            let uncompared = segment.uncompared.clone();
+            follow_ups.push(Segment {
+                range,
+                gaps: vec![],
+                tried,
+                bad,
+                uncompared,
+                unconfirmed: vec![],
+                ..segment
+            });
         }
 
         // The new segments are counted first, because one of them may end at once.
@@ -755,7 +765,8 @@ impl Chain {
 
     /// Ends a segment whose blocks all have this state.
     fn resolve(&mut self, segment: &Segment, state: BlockState) {
-        self.searches[segment.search].parts.push(Part::without_data(segment.range, state));
+        let parts = without_gaps([Part::without_data(segment.range, state)], &segment.gaps);
+        self.searches[segment.search].parts.extend(parts);
         self.count_result(segment.search);
     }
 

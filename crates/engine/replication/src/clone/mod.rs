@@ -7,9 +7,10 @@
 //!
 //! [`chain`] reads such a stack of snapshots. A clone's session uses it through [`parents`], with
 //! [`presence`] as a cache of which snapshot has which extent. [`snapshot_reader`] uses it to export a
-//! snapshot. `uncompared` chooses the replica to read when all of them have crashed.
+//! snapshot. `uncompared` chooses the replica to read when all of them have crashed. `gaps` keeps the requests long.
 
 pub(crate) mod chain;
+mod gaps;
 pub(crate) mod parents;
 pub(crate) mod presence;
 pub(crate) mod snapshot_reader;

@@ -21,6 +21,7 @@
 //! when a replica no longer knows an old view.
 
 use super::chain::{Chain, Output, Want};
+use super::gaps::{Gapped, join};
 use super::presence::{DEEPEST, DepthScan, NOWHERE, Presence, SECTION_BLOCKS, SectionId};
 use crate::context::{Context, Phase};
 use crate::event::Effect;
@@ -200,7 +201,14 @@ impl Parents {
         })
     }
 
-    fn look_up(&mut self, cx: &Context, lookup: Lookup, level: usize, blocks: ChunkRange, want: Want) {
+    fn look_up(
+        &mut self,
+        cx: &Context,
+        lookup: Lookup,
+        level: usize,
+        blocks: (ChunkIndex, impl Into<Gapped>),
+        want: Want,
+    ) {
         let id = self.lookups.insert(Started { lookup, since: cx.now, relinks: self.relinks });
         self.ensure_chain(cx).look_up(cx.now, id, level, blocks, want);
     }
@@ -340,23 +348,28 @@ impl Parents {
         }
     }
 
-    /// Starts to read a range from the parents, and returns the number of lookups started. Extents that no
+    /// Starts to read ascending ranges from the parents, and returns the number of lookups started. Extents that no
     /// parent is known to have are added to the fetch at once.
-    pub fn read(&mut self, cx: &Context, id: FetchId, fetch: &mut Fetch, range: BlockRange) -> u32 {
+    pub fn read(&mut self, cx: &Context, id: FetchId, fetch: &mut Fetch, ranges: &[BlockRange]) -> u32 {
         let chunk = fetch.chunk;
         let for_guest = fetch.kind != FetchKind::Fill;
+        let by_level =
+            |range: &BlockRange| group_extents(*range, |block| self.presence.nearest(chunk, block));
+        let pieces = Vec::from_iter(ranges.iter().flat_map(by_level));
+
         let mut started = 0;
-        for (range, level) in group_extents(range, |block| self.presence.nearest(chunk, block)) {
+        for run in pieces.chunk_by(|left, right| left.1 == right.1) {
+            let level = run[0].1;
+            let ranges = Vec::from_iter(run.iter().map(|(range, _)| *range));
             if level == NOWHERE {
-                fetch.parts.push(Part::without_data(range, BlockState::Absent));
-            } else {
-                self.look_up(
-                    cx,
-                    Lookup::Read { fetch: id, for_guest },
-                    level.into(),
-                    (chunk, range),
-                    Want::Data,
-                );
+                fetch
+                    .parts
+                    .extend(ranges.into_iter().map(|range| Part::without_data(range, BlockState::Absent)));
+                continue;
+            }
+            for blocks in join(&ranges) {
+                let lookup = Lookup::Read { fetch: id, for_guest };
+                self.look_up(cx, lookup, level.into(), (chunk, blocks), Want::Data);
                 started += 1;
             }
         }

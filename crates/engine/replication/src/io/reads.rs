@@ -74,7 +74,7 @@ impl Reads {
 
         match (kind, parents) {
             (FetchKind::Fill, parents) => {
-                self.request_inherited(cx, parents.expect("only clones are filled"), id, range)
+                self.request_inherited(cx, parents.expect("only clones are filled"), id, &[range])
             }
             (FetchKind::Repair(..), _) | (_, None) => self.request(cx, segment),
             (_, Some(parents)) => {
@@ -82,7 +82,7 @@ impl Reads {
                     if present {
                         self.request(cx, Segment { range, ..segment });
                     } else {
-                        self.request_inherited(cx, parents, id, range);
+                        self.request_inherited(cx, parents, id, &[range]);
                     }
                 }
             }
@@ -130,8 +130,8 @@ impl Reads {
         }
     }
 
-    fn request_inherited(&mut self, cx: &Context, parents: &mut Parents, id: FetchId, range: BlockRange) {
-        self.fetches[id].outstanding += parents.read(cx, id, &mut self.fetches[id], range);
+    fn request_inherited(&mut self, cx: &Context, parents: &mut Parents, id: FetchId, ranges: &[BlockRange]) {
+        self.fetches[id].outstanding += parents.read(cx, id, &mut self.fetches[id], ranges);
     }
 
     /// Sets a segment aside until [`take_stalled`](Self::take_stalled).
@@ -199,9 +199,7 @@ impl Reads {
             }
         }
         if let Some(parents) = parents {
-            for range in absent {
-                self.request_inherited(cx, parents, id, range);
-            }
+            self.request_inherited(cx, parents, id, &absent);
         }
         self.count_result(cx, id)
     }
