@@ -164,6 +164,8 @@ pub const EXPORT_CREDIT_REQUESTS: usize = 1024;
 /// Bulk data makes way for a while after a read or write of at most this many blocks. That covers the pages of common
 /// databases.
 pub const SMALL_BLOCKS_MAX: u32 = 4;
+/// How long a node holds [staged](crate::message::Request::Stage) data for which no record arrives.
+pub const STAGING_LIFETIME: Span = Span::secs(10);
 
 /// After a jump, plans delete no snapshots for this long, so that a wrong clock can be corrected first.
 pub const JUMP_HOLD_MS: u64 = 60 * 60_000;

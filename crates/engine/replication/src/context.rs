@@ -318,7 +318,8 @@ impl Context {
         self.send_scoped(chunk, slot, Token::default(), request);
     }
 
-    fn send_scoped(&mut self, chunk: ChunkIndex, slot: Slot, token: Token, request: Request) {
+    /// Sends a message to one replica of a chunk, without entering it in the table of calls.
+    pub fn send_scoped(&mut self, chunk: ChunkIndex, slot: Slot, token: Token, request: Request) {
         let configuration = self.members[chunk].number;
         let replica = &self.members[chunk][slot];
         let incarnation = replica.location.incarnation;

@@ -142,8 +142,14 @@ impl Rpc {
 
     /// Enters a call, and returns the token to send with it.
     pub fn begin(&mut self, now: Time, drive: DriveIx, purpose: Purpose) -> Token {
+        let token = self.new_token();
+        self.drives.push_back((token, Call { drive, since: now, purpose, refused: false }));
+        token
+    }
+
+    /// Returns a token that no other request has.
+    pub fn new_token(&mut self) -> Token {
         self.last.0 += 1;
-        self.drives.push_back((self.last, Call { drive, since: now, purpose, refused: false }));
         self.last
     }
 

@@ -14,7 +14,7 @@ use crate::limits::{
 };
 use crate::message::{
     BadBlock, BlockState, BranchInfo, FenceReport, Hello, ManifestEntry, ManifestQuery, Reply, ReplyFrame,
-    ReportedRun, Request, RequestFrame, ResyncAttempt, Run, SpaceProbe, View, ViewEntry,
+    ReportedRun, Request, RequestFrame, ResyncAttempt, Run, SpaceProbe, Stage, View, ViewEntry,
 };
 use crate::payload::{PageBuf, Payload};
 use crate::record::{Checksum, RECORD_BYTES, Record};
@@ -244,6 +244,18 @@ fn record(cluster: ClusterId, header: &Header, body: &[u8], payload: &Payload) -
     if record.matches(cluster, payload) { Ok(record) } else { Err(FrameError::PayloadChecksum) }
 }
 
+/// Decodes staged data, and verifies it against its checksums.
+fn stage(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> Result<Stage, FrameError> {
+    let (origin, next, checksums): (_, Vec<_>, [u32; BLOCKS_PER_EXTENT as usize]) =
+        decode_body(header, body)?;
+    require(header, next.len() <= Stage::NEXT_MAX && (1..=checksums.len()).contains(&payload.blocks()))?;
+    let checksums = checksums.map(Checksum);
+    if checksums != Record::checksums_of(cluster, &payload) {
+        return Err(FrameError::PayloadChecksum);
+    }
+    Ok(Stage { origin, next, checksums, payload })
+}
+
 fn request(
     cluster: ClusterId,
     header: &Header,
@@ -263,6 +275,11 @@ fn request(
                 .get();
             Request::Repair { record, payload, expected_version }
         }
+        Kind::Stage => Request::Stage(stage(cluster, header, body, payload)?),
+        Kind::StagedWrite => Request::StagedWrite {
+            record: Record::decode(body, None).map_err(|_| FrameError::Body(header.kind.code()))?,
+            has_credit: header.flags & FLAG_HAS_CREDIT != 0,
+        },
         Kind::Flush => Request::Flush,
         Kind::Watermarks => Request::Watermarks,
         Kind::Configure => Request::Configure { configuration: decode_body(header, body)? },
@@ -449,6 +466,7 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
         }
         Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
         Kind::Examined => Reply::Examined(decode_body(header, body)?),
+        Kind::Staged => Reply::Staged { is_held: decode_body(header, body)? },
         Kind::Surveyed => Reply::Surveyed(decode_body(header, body)?),
         Kind::CreditGranted => {
             let (granted, allocated) = decode_body(header, body)?;

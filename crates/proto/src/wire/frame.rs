@@ -97,19 +97,25 @@ kinds! {
     Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
     Fingerprint = 44; MarkCompared = 45; Survey = 46; Salvage = 47; Examine = 48;
+    Stage = 49; StagedWrite = 50;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
     AbsenceDone = 83; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
-    Examined = 91;
+    Examined = 91; Staged = 92;
 }
 impl Kind {
     /// Returns the feature level that introduced the kind.
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Kind::Salvage | Kind::Examine | Kind::Examined => FeatureLevel::V0_4,
+            Kind::Salvage
+            | Kind::Examine
+            | Kind::Examined
+            | Kind::Stage
+            | Kind::StagedWrite
+            | Kind::Staged => FeatureLevel::V0_4,
             _ => FeatureLevel::FIRST,
         }
     }
@@ -123,12 +129,12 @@ impl Kind {
     }
     /// Returns whether the frame may carry a payload.
     pub const fn has_payload(self) -> bool {
-        matches!(self, Kind::Write | Kind::Repair | Kind::ReadDone)
+        matches!(self, Kind::Write | Kind::Repair | Kind::Stage | Kind::ReadDone)
     }
     /// Returns the maximum body length in bytes.
     pub const fn body_max(self) -> usize {
         match self {
-            Kind::Write => RECORD_BYTES,
+            Kind::Write | Kind::StagedWrite => RECORD_BYTES,
             // Lists the sender's drives, but arrives before the peer has been validated, so its limit is
             // lower than the general one.
             Kind::Hello => 4 << 20,
@@ -506,6 +512,7 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
 pub(super) fn request_payload(frame: &RequestFrame) -> Option<&Payload> {
     match &frame.request {
         Request::Write { payload, .. } | Request::Repair { payload, .. } => Some(payload),
+        Request::Stage(stage) => Some(&stage.payload),
         _ => None,
     }
 }
@@ -523,6 +530,16 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
             builder.append(&record.encode());
             builder.append(RawVersion::of(*expected_version).as_bytes());
             builder.end_with(Kind::Repair, payload);
+        }
+        Request::Stage(stage) => {
+            let body = (stage.origin, &stage.next, stage.checksums.map(|checksum| checksum.0));
+            postcard::to_extend(&body, builder.out).expect("writing to a Vec cannot fail");
+            builder.end_with(Kind::Stage, &stage.payload);
+        }
+        Request::StagedWrite { record, has_credit } => {
+            builder.flags = if *has_credit { FLAG_HAS_CREDIT } else { 0 };
+            builder.append(&record.encode());
+            builder.end(Kind::StagedWrite);
         }
         Request::Flush => builder.end(Kind::Flush),
         Request::Watermarks => builder.end(Kind::Watermarks),
@@ -626,6 +643,7 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::Manifest { entries, end } => builder.postcard(Kind::ManifestPage, (entries, end)),
         Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
         Reply::Examined(lost) => builder.postcard(Kind::Examined, lost),
+        Reply::Staged { is_held } => builder.postcard(Kind::Staged, is_held),
         Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),

@@ -377,6 +377,35 @@ pub enum Request {
         /// Whether the replica was in-sync together with them.
         was_in_sync: bool,
     },
+    /// Asks the node to hold a write's data in memory, and to pass it on. The frame's branch, epoch and token name the data.
+    /// The reply is [`Reply::Staged`], which goes to the session's node even if another node has sent this frame.
+    Stage(Stage),
+    /// A [`Request::Write`] whose data the node holds under the frame's branch, epoch and token. If that data is missing or
+    /// does not match the record, the node closes the connection.
+    StagedWrite {
+        /// The blocks to change, with their version and checksums.
+        record: Record,
+        /// Whether the session spends a credit for a new extent on this write.
+        has_credit: bool,
+    },
+}
+
+/// The data of a write that has no version yet (`docs/internals/protocol.md#staged-writes`).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stage {
+    /// The node that runs the session.
+    pub origin: NodeId,
+    /// The replicas that get the data after the receiver, in order. There are at most [`Stage::NEXT_MAX`].
+    pub next: Vec<(NodeId, DriveId)>,
+    /// The checksums of the blocks, as in a [`Record`].
+    pub checksums: [Checksum; crate::limits::BLOCKS_PER_EXTENT as usize],
+    /// The data, as the replicas will store it. It has 1 to 16 blocks.
+    pub payload: Payload,
+}
+
+impl Stage {
+    /// The limit on the length of a route, which exceeds the number of replicas of any chunk.
+    pub const NEXT_MAX: usize = 32;
 }
 
 /// The acknowledgement of one write.
@@ -726,6 +755,11 @@ pub enum Reply {
     Queued,
     /// The reply to [`Request::Examine`].
     Examined(LostExtents),
+    /// The reply to [`Request::Stage`].
+    Staged {
+        /// False if the node has no room for the data. A node that cannot pass the data on sends a second reply with false.
+        is_held: bool,
+    },
 }
 
 /// A request with its frame header.

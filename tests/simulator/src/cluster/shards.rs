@@ -46,6 +46,10 @@ impl Shards {
             let mut node = Node::new(NodeParams { shard, seed, ..params.clone() }, now);
             // Half of the processes have fair sharing, with its smallest useful window.
             node.set_stream_window(if params.seed.is_multiple_of(2) { proto::limits::EXTENT } else { 0 });
+            // The guests have no deep queues, so half of the processes relay every bulk write.
+            if (params.seed / 2).is_multiple_of(2) {
+                node.set_relay_backlog(Some(0));
+            }
             node
         };
         Shards {

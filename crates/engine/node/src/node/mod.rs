@@ -12,11 +12,13 @@
 //!
 //! - `peers`: handshakes, and replies from replicas.
 //! - `serve`: requests to the local replicas, and the effects of the stores.
+//! - `relay`: bulk data that this node holds and forwards for another node's session.
 //! - `control`: responses and updates from metad.
 //! - `shutdown`: the shutdown sequence.
 
 mod control;
 mod peers;
+mod relay;
 mod serve;
 mod shutdown;
 
@@ -25,10 +27,11 @@ use crate::event::{Effect, Event, NodeParams};
 use crate::ids::AttachmentId;
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
-use crate::peer::{Endpoints, Leases, Links, StreamLimiter};
+use crate::peer::{Endpoints, Leases, Links, Staging, StreamLimiter};
 use crate::read_cache::{self, ReadCache};
 use crate::replica::{Appraisals, CorruptionReporter, Drives, Examinations, ReadBacks, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
+use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
 use proto::limits::READER_EPOCH;
@@ -41,6 +44,9 @@ use store::{Source, Store};
 /// How long after startup incoming handshakes wait for the drives to be mounted. A quick mount then saves the peers a
 /// reconnect, and a slow one does not hide the node's other drives from them.
 const MOUNT_WAIT: Span = Span::millis(100);
+/// The bytes of bulk writes that must wait for the links before a session has them relayed. A link of 10 Gbit/s takes
+/// longer for them than the round trip that relaying adds.
+const RELAY_BACKLOG: usize = 512 << 10;
 /// The maximum number of tasks caused by one event: a few for each of the 2^20 chunks of the largest volume. More
 /// indicates an infinite loop, and a crash is then better than a hang, both in production and in the simulator.
 const TASKS_MAX: u32 = 1 << 24;
@@ -52,6 +58,9 @@ pub struct Node {
     metad: MetadClient,
     links: Links,
     stream_limiter: StreamLimiter,
+    staging: Staging,
+    /// See [`Node::set_relay_backlog`].
+    relay_backlog: Option<usize>,
     endpoints: Endpoints,
     leases: Leases,
     read_cache: ReadCache,
@@ -81,6 +90,8 @@ impl Node {
             metad: MetadClient::new(params.seed),
             links: Links::new(identity),
             stream_limiter: StreamLimiter::default(),
+            staging: Staging::default(),
+            relay_backlog: Some(RELAY_BACKLOG),
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
             read_cache: ReadCache::new(params.cluster),
@@ -104,6 +115,12 @@ impl Node {
     /// default, this node neither restricts its own sessions nor asks other nodes to.
     pub fn set_stream_window(&mut self, bytes: usize) {
         self.stream_limiter.set_window(bytes);
+    }
+
+    /// Sets the bytes of bulk writes that must wait for the links before a session lets the replicas relay their data, or
+    /// turns that off with `None`. The default is 512 KiB. This is meant for tests and models.
+    pub fn set_relay_backlog(&mut self, bytes: Option<usize>) {
+        self.relay_backlog = bytes;
     }
 
     /// Processes one event. The caller must then drain [`poll`](Node::poll). Guest requests and drive completions
@@ -287,6 +304,7 @@ impl Node {
         self.outbox.needs_maintenance = false;
 
         self.maintain_links(now);
+        self.staging.expire(now);
         self.wake_due(now);
 
         self.release_fences(now);
@@ -370,6 +388,11 @@ impl Node {
     /// Returns whether a write waits in the session, and both the stream limiter and the links to its replicas accept it.
     fn may_send_write(&mut self, now: Time, id: AttachmentId, instance: Instance) -> bool {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
+        session.set_relay_backlog(if self.links.level() >= FeatureLevel::V0_4 {
+            self.relay_backlog
+        } else {
+            None
+        });
         let accepts = |node| self.links.accepts_write(node, session.branch());
         session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
             && self.stream_limiter.accepts_write(now, session)
@@ -458,7 +481,7 @@ impl Node {
 /// Read-only status, for the admin socket, the simulator's checkers and tests.
 impl Node {
     /// Returns the feature level up to which this node may use frames, control messages and disk features.
-    pub fn feature_level(&self) -> proto::compat::FeatureLevel {
+    pub fn feature_level(&self) -> FeatureLevel {
         self.links.level()
     }
 

@@ -277,7 +277,8 @@ fn is_handshake_step(incoming: &Incoming) -> bool {
 fn joins_batch(incoming: &Incoming) -> bool {
     match incoming {
         Incoming::Request { frame, .. } => {
-            matches!(frame.request, Request::Write { .. } | Request::Read { .. })
+            use Request::*;
+            matches!(frame.request, Write { .. } | Stage(_) | StagedWrite { .. } | Read { .. })
         }
         Incoming::Reply { frame, .. } => matches!(frame.reply, Reply::ReadDone { .. }),
         _ => false,
@@ -294,6 +295,7 @@ fn is_routine(reply: &Reply) -> bool {
             | Reply::FlushDone { .. }
             | Reply::Flushed
             | Reply::Credit { .. }
+            | Reply::Staged { .. }
             | Reply::Busy
             | Reply::Queued
     )

@@ -38,6 +38,9 @@ impl Node {
             }
             Request::Ping => self.reply(now, source, token, Scope::default(), Reply::Done),
 
+            Request::Stage(stage) => self.on_stage(now, token, scope, stage.clone()),
+            Request::StagedWrite { .. } => self.on_staged_write(now, source, node, frame),
+
             // Live migration.
             &Request::GuestRead { offset, len } => {
                 let result = self.with_attachments(now, |attachments, cx| {
@@ -399,5 +402,15 @@ impl Node {
 /// Returns whether a request is so frequent that it must not cause a maintenance pass, and never needs one.
 fn is_routine(request: &Request) -> bool {
     use Request::*;
-    matches!(request, Write { .. } | Read { .. } | Flush | Watermarks | Credit { .. } | Ping)
+    matches!(
+        request,
+        Write { .. }
+            | Stage(_)
+            | StagedWrite { .. }
+            | Read { .. }
+            | Flush
+            | Watermarks
+            | Credit { .. }
+            | Ping
+    )
 }

@@ -166,14 +166,21 @@ impl Link {
 
     /// Sends or queues a request. Here and below, `allowance` is the link's allowance from the node's window in bytes.
     pub fn request(&mut self, now: Time, allowance: usize, frame: Box<RequestFrame>) {
-        if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
+        if matches!(
+            frame.request,
+            Request::Read { .. } | Request::Write { .. } | Request::StagedWrite { .. } | Request::Flush
+        ) {
             self.probe.on_io(now);
         }
 
         let must_wait = match frame.request {
             // Behind queued data, these could be so late that a lease expires or the peer seems dead.
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => false,
-            Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(allowance) => true,
+            Request::Write { .. } | Request::Repair { .. } | Request::Stage(_)
+                if !self.window.has_room(allowance) =>
+            {
+                true
+            }
             _ => !self.requests.is_empty(),
         };
         if must_wait {

@@ -25,6 +25,7 @@ pub(super) struct RequestQueue {
 fn size_of_frame(frame: &RequestFrame) -> usize {
     match &frame.request {
         Request::Write { payload, .. } | Request::Repair { payload, .. } => FRAME_HEADER + payload.len(),
+        Request::Stage(stage) => FRAME_HEADER + stage.payload.len(),
         _ => FRAME_HEADER,
     }
 }

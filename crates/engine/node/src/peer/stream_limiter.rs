@@ -56,7 +56,11 @@ impl StreamLimiter {
     pub fn observe(&mut self, now: Time, frame: &RequestFrame) -> bool {
         let (blocks, is_write) = match &frame.request {
             _ if self.window_min == 0 => return false,
-            Request::Write { record, .. } if record.kind == RecordKind::Write => (record.range.count, true),
+            Request::Write { record, .. } | Request::StagedWrite { record, .. }
+                if record.kind == RecordKind::Write =>
+            {
+                (record.range.count, true)
+            }
             Request::Read { range, source_process: None, .. } => (range.count, false),
             _ => return false,
         };

@@ -22,6 +22,8 @@ pub(crate) enum Lane {
     Guest(Class),
     /// The writes of a flatten or a shrink.
     Job,
+    /// The writes whose data has been [staged](super::relay).
+    Staged,
 }
 
 /// The waiting writes, by the IDs of their operations.
@@ -32,6 +34,11 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub fn push(&mut self, requests: &Requests, id: OpId) {
+        // The data of a staged write has had its turn. Only the record is left.
+        if requests[id].staged.is_some() {
+            self.writes.push(Lane::Staged, id, 0);
+            return;
+        }
         let lane = requests.class_of(id).map_or(Lane::Job, Lane::Guest);
         self.writes.push(lane, id, requests[id].piece.range.count as usize * BLOCK);
     }
@@ -39,6 +46,11 @@ impl Backlog {
     /// Returns the write whose turn it is.
     pub fn first(&self) -> Option<(Lane, OpId)> {
         self.writes.first().map(|(lane, id)| (lane, *id))
+    }
+
+    /// Returns the bytes that wait in a lane.
+    pub fn bytes(&self, lane: Lane) -> usize {
+        self.writes.bytes(lane)
     }
 
     pub fn pop(&mut self) -> Option<OpId> {

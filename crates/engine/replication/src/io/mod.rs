@@ -5,6 +5,7 @@
 //! 1. [`requests`] accepts it and has [`split`] divide it into [operations](op).
 //! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
 //! 3. [`backlog`] holds it until the links to its replicas have room, with a lane for each [`write_class`].
+//!    From there, [`relay`] may send its data ahead.
 //! 4. [`credits`] makes sure that every drive has space for it.
 //! 5. [`window`] replicates it: it gives the write a version, sends it to all replicas and collects their
 //!    acknowledgements.
@@ -25,6 +26,7 @@ pub(crate) mod parts;
 pub(crate) mod range_lock;
 pub(crate) mod read_load;
 pub(crate) mod reads;
+pub(crate) mod relay;
 pub(crate) mod requests;
 mod shortage;
 pub(crate) mod split;

@@ -9,6 +9,7 @@
 //! before the write is sent.
 
 use super::credits::Reservation;
+use super::relay::Staged;
 use super::split::{Piece, PieceKind};
 use super::verify::{Compared, Verification};
 use crate::index::{OpId, RequestId};
@@ -77,6 +78,8 @@ pub(crate) struct Op {
     pub piece: Piece,
     pub kind: OpKind,
     pub space: Reservation,
+    /// The data of a write whose staging has ended.
+    pub staged: Option<Box<Staged>>,
     /// The operation belongs to a discard, and is skipped if it finds no space.
     pub is_discard: bool,
     /// The guest cancelled the request.
@@ -108,6 +111,7 @@ impl Op {
             piece,
             kind,
             space: Reservation::default(),
+            staged: None,
             is_discard: false,
             cancelled: false,
             outstanding: 0,

@@ -17,9 +17,11 @@
 //! Invariants: sequence numbers have no gaps. Every write up to `committed` is done. Neither `committed` nor
 //! `last_done` exceeds `last_seq`.
 
+use super::relay::Staged;
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use crate::membership::chunk::Replica;
+use crate::rpc::Token;
 use crate::rules::membership::receives_writes;
 use proto::bugs::Bug;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
@@ -38,6 +40,8 @@ const NO_SPACE_RETRY: Span = Span::millis(200);
 #[derive(Clone, Debug)]
 pub(crate) enum Contents {
     Data(Payload),
+    /// Data that some of the replicas' nodes hold already.
+    Staged(Box<Staged>),
     Zeroes,
     /// The blocks are marked lost, and read as bad.
     Lost,
@@ -45,7 +49,11 @@ pub(crate) enum Contents {
 
 impl Contents {
     pub fn into_payload(self) -> Option<Payload> {
-        if let Contents::Data(payload) = self { Some(payload) } else { None }
+        match self {
+            Contents::Data(payload) => Some(payload),
+            Contents::Staged(staged) => Some(staged.payload),
+            Contents::Zeroes | Contents::Lost => None,
+        }
     }
 }
 
@@ -66,6 +74,7 @@ impl NewWrite {
     pub fn record(&self, cx: &Context, version: Version, incarnation: Incarnation) -> Record {
         let (kind, checksums) = match &self.contents {
             Contents::Data(payload) => (RecordKind::Write, Record::checksums_of(cx.cluster, payload)),
+            Contents::Staged(staged) => (RecordKind::Write, staged.checksums),
             Contents::Zeroes => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
             Contents::Lost => (RecordKind::Lost, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
         };
@@ -126,6 +135,11 @@ impl Write {
 
     /// Sends the write to one replica, preceded by the chunk's configuration if the replica lacks it.
     fn transmit(&self, cx: &mut Context, slot: Slot) {
+        self.transmit_with(cx, slot, None);
+    }
+
+    /// Like [`Write::transmit`], but leaves out the data if the replica's node holds it under the token `staged`.
+    fn transmit_with(&self, cx: &mut Context, slot: Slot, staged: Option<Token>) {
         let replica = &cx.members[self.chunk()][slot];
 
         // A skipped replica stays in `sent`, so the write still waits for it.
@@ -136,9 +150,13 @@ impl Write {
         // The replicas share one record. But each has its own incarnation, which tells it from an earlier
         // replica of the chunk on the same drive.
         let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
-        let payload = self.payload.clone().unwrap_or_else(Payload::empty);
         cx.send_configuration(self.chunk(), slot);
         let has_credit = self.credited.contains(slot);
+        if let Some(token) = staged {
+            cx.send_scoped(self.chunk(), slot, token, Request::StagedWrite { record, has_credit });
+            return;
+        }
+        let payload = self.payload.clone().unwrap_or_else(Payload::empty);
         cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, has_credit });
     }
 }
@@ -295,6 +313,11 @@ impl WriteWindow {
         let chunk = new.chunk;
         let sent = cx.members[new.chunk].fanout;
         assert!(sent.is_superset(cx.members[chunk].required), "a write must go to every required replica");
+        let record = new.record(cx, self.version(self.last_seq), Incarnation(0));
+        let (payload, staged) = match new.contents {
+            Contents::Staged(staged) => (Some(staged.payload.clone()), Some(staged)),
+            contents => (contents.into_payload(), None),
+        };
         let write = Write {
             live: true,
             done: false,
@@ -305,14 +328,16 @@ impl WriteWindow {
             refused: SlotSet::EMPTY,
             retried: SlotSet::EMPTY,
             sent_at: cx.now,
-            record: new.record(cx, self.version(self.last_seq), Incarnation(0)),
-            payload: new.contents.into_payload(),
+            record,
+            payload,
         };
 
         for slot in sent.iter() {
             // This includes unreachable drives, which must not count as flushed while they lack the write.
-            self.last_sent[cx.members[chunk][slot].drive] = self.last_seq;
-            write.transmit(cx, slot);
+            let drive = cx.members[chunk][slot].drive;
+            self.last_sent[drive] = self.last_seq;
+            let token = staged.as_ref().and_then(|staged| staged.token_on(cx, drive));
+            write.transmit_with(cx, slot, token);
         }
         self.unfinished_bytes += write.bytes();
         self.writes.push_back(write);

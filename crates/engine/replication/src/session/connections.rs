@@ -105,6 +105,9 @@ impl Session {
     }
 
     fn connection_lost(&mut self, node: NodeIx) {
+        if !self.cx.peers[node].drives.is_empty() {
+            self.give_up_staging();
+        }
         for drive in self.cx.peers[node].drives.clone() {
             self.drive_lost(drive);
         }

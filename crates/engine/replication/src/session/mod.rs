@@ -37,6 +37,7 @@ use crate::io::credits::Credits;
 use crate::io::flush::Flusher;
 use crate::io::partial_blocks::PartialBlocks;
 use crate::io::reads::Reads;
+use crate::io::relay::Relay;
 use crate::io::requests::Requests;
 use crate::io::window::WriteWindow;
 use crate::io::write_class::{COMMIT_MAX, Pattern};
@@ -76,6 +77,7 @@ pub struct Session {
     loading: Option<Loading>,
     requests: Requests,
     backlog: Backlog,
+    relay: Relay,
     window: WriteWindow,
     reads: Reads,
     partial_blocks: PartialBlocks,
@@ -113,6 +115,7 @@ impl Session {
             loading: Some(Loading::new(pages)),
             requests: Requests::default(),
             backlog: Backlog::default(),
+            relay: Relay::default(),
             window: WriteWindow::new(cx.epoch, cx.attached.views.head),
             reads: Reads::default(),
             partial_blocks: PartialBlocks::default(),
@@ -224,11 +227,7 @@ impl Session {
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
             Event::Cancel { tickets } => self.cancel(&tickets),
-            Event::SendWrite => {
-                if let Some(id) = self.backlog.pop() {
-                    self.send_op_now(id);
-                }
-            }
+            Event::SendWrite => self.send_next_write(),
 
             Event::Connected { node, connection, process, drives } => {
                 self.connected(node, connection, process, &drives)
@@ -271,11 +270,20 @@ impl Session {
         self.cx.poll()
     }
 
-    /// The nodes that the next unsent write goes to, or `None` if no write waits. The caller must deliver
+    /// The nodes that the next unsent write goes to, or `None` if no write can be sent. The caller must deliver
     /// [`Event::SendWrite`] as soon as its links to these nodes have room.
     pub fn next_write_targets(&self) -> Option<impl Iterator<Item = NodeId>> {
+        if !self.relay.has_room() && self.stages_next_write() {
+            return None;
+        }
         let chunk = &self.cx.members[self.requests[self.backlog.first()?.1].piece.chunk];
         Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
+    }
+
+    /// Lets the replicas relay the data of bulk writes while at least `backlog` bytes of them wait for the links. With
+    /// `None`, the default, the session sends every copy itself. All nodes must support feature level 15.
+    pub fn set_relay_backlog(&mut self, backlog: Option<usize>) {
+        self.relay.backlog_min = backlog;
     }
 
     /// Whether a program probably waits for the next unsent write.
@@ -318,7 +326,7 @@ impl Session {
         }
 
         let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::NEVER };
-        let own = own.min(self.cx.steps.next_wake());
+        let own = own.min(self.cx.steps.next_wake()).min(self.relay.deadline());
         self.parents.as_ref().map_or(own, |parents| parents.next_wake().min(own))
     }
 
@@ -333,6 +341,9 @@ impl Session {
                 self.detector.resumed(now);
             }
             self.next_tick = now + TICK;
+        }
+        if now >= self.relay.deadline() {
+            self.give_up_staging();
         }
         self.cx.dirty |= now >= self.seal.deadline();
         self.cx.dirty |= self.cx.steps.take_due(now);

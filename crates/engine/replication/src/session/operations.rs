@@ -10,7 +10,7 @@
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
-//! | write, zero, mark as lost | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
+//! | write, zero, mark as lost | get the edge blocks if unaligned, wait for the links, stage bulk data, wait for a seal or a comparison, reserve space, send |
 //! | trial of a write | probe the drives whose stocks of credits do not cover it |
 //! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
@@ -23,10 +23,12 @@ use super::Session;
 use crate::clone::parents::Inherited;
 use crate::context::Phase;
 use crate::index::{DriveIx, OpId, SlotSet};
+use crate::io::backlog::Lane;
 use crate::io::credits::{ProbeOutcome, ProbeResponse};
 use crate::io::op::{OpKind, OpResult, Output, Owner};
 use crate::io::parts::{Edge, FetchKind, Part, covers};
 use crate::io::reads::Fetch;
+use crate::io::relay::Ended;
 use crate::io::requests::EarlyFlush;
 use crate::io::split::{Piece, PieceKind};
 use crate::io::verify::{Hashes, Verdict};
@@ -36,10 +38,10 @@ use crate::jobs::JobInputs;
 use crate::jobs::flatten::fill_writes;
 use crate::recovery::repair::{Repair, RepairOutcome};
 use crate::request::GuestError;
-use crate::rpc::Purpose;
+use crate::rpc::{Purpose, Token};
 use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, PageBuf, Ticket};
+use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, NodeId, PageBuf, Ticket};
 use std::collections::BTreeSet;
 
 impl Session {
@@ -53,7 +55,8 @@ impl Session {
     /// Drops the parts of these requests that have not been sent.
     pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.requests.cancel(&mut self.cx, tickets);
-        for id in self.backlog.take_cancelled(&self.requests) {
+        let staging = self.relay.take(|id| self.requests[id].cancelled).into_iter().map(|(id, _)| id);
+        for id in staging.chain(self.backlog.take_cancelled(&self.requests)) {
             self.end_op(id, Err(GuestError::Cancelled));
         }
         self.unpark();
@@ -135,6 +138,53 @@ impl Session {
         }
     }
 
+    /// Whether the next write of the backlog must be staged before it is sent.
+    pub(super) fn stages_next_write(&self) -> bool {
+        let Some((lane, id)) = self.backlog.first() else { return false };
+        let is_bulk = match lane {
+            Lane::Guest(class) => !class.is_urgent(),
+            Lane::Job => true,
+            Lane::Staged => false,
+        };
+        is_bulk && self.relay.applies(&self.cx, self.requests[id].piece.chunk, self.backlog.bytes(lane))
+    }
+
+    /// Stages or sends the next write of the backlog, for which the links have room.
+    pub(super) fn send_next_write(&mut self) {
+        let is_staged = self.stages_next_write();
+        let Some(id) = self.backlog.pop() else { return };
+        let op = &self.requests[id];
+        if is_staged && let OpKind::Write(payload) = &op.kind {
+            let payload = self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload);
+            self.relay.stage(&mut self.cx, id, op.piece.chunk, payload);
+        } else {
+            self.send_op_now(id);
+        }
+    }
+
+    /// Handles a node's reply to staged data.
+    pub(super) fn stage_replied(&mut self, node: NodeId, token: Token, is_held: bool) {
+        if is_held {
+            let ended = self.relay.confirm(&self.cx, node, token);
+            self.resume_staged(ended);
+        } else if self.relay.awaits(token) {
+            self.give_up_staging();
+        }
+    }
+
+    /// Lets the writes go on that wait for confirmations. The replicas that have not confirmed get the data directly.
+    pub(super) fn give_up_staging(&mut self) {
+        let ended = self.relay.give_up(self.cx.now);
+        self.resume_staged(ended);
+    }
+
+    fn resume_staged(&mut self, ended: impl IntoIterator<Item = Ended>) {
+        for (id, staged) in ended {
+            self.requests[id].staged = Some(staged);
+            self.send_op(id);
+        }
+    }
+
     /// Ends an operation of a trial if its blocks fit. If it must wait, the operation comes through `send_op` again.
     fn try_space(&mut self, id: OpId) {
         let op = &mut self.requests[id];
@@ -173,6 +223,7 @@ impl Session {
 
         let Piece { chunk, range, .. } = op.piece;
         let contents = match &op.kind {
+            OpKind::Write(_) if let Some(staged) = op.staged.take() => Contents::Staged(staged),
             OpKind::Write(payload) => {
                 Contents::Data(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload))
             }

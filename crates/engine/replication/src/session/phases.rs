@@ -235,6 +235,7 @@ impl Session {
         self.reads = Default::default();
         self.partial_blocks = Default::default();
         self.backlog.clear();
+        self.relay = Default::default();
         self.credits.clear();
         if let Some(parents) = &mut self.parents {
             *parents = Default::default();

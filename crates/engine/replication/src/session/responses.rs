@@ -63,6 +63,7 @@ impl Session {
 
         match frame.reply {
             Reply::Acks(acks) => self.writes_acknowledged(node, &acks),
+            Reply::Staged { is_held } => self.stage_replied(node, token, is_held),
             Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
                 self.flush_begun(drive, flush)
             }

@@ -172,6 +172,13 @@ fn request_of() -> impl Strategy<Value = Request> {
             payload,
             has_credit
         }),
+        (write_record(), any::<bool>())
+            .prop_map(|((record, _), has_credit)| Request::StagedWrite { record, has_credit }),
+        (write_record().prop_filter("only data is staged", |(_, payload)| !payload.is_empty()), 0..3usize)
+            .prop_map(|((record, payload), hops)| {
+                let next = vec![(NodeId(3), crate::DriveId(4)); hops];
+                Request::Stage(Stage { origin: NodeId(2), next, checksums: record.checksums, payload })
+            }),
         Just(Request::Flush),
         Just(Request::Watermarks),
         configuration()
@@ -332,6 +339,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
         Just(Reply::Surveyed(vec![crate::message::Occupancy::Missing, crate::message::Occupancy::Occupied])),
         Just(Reply::Examined(crate::holdings::LostExtents { count: 3, ranges: vec![1..2, 5..7] })),
+        any::<bool>().prop_map(|is_held| Reply::Staged { is_held }),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),
         (
