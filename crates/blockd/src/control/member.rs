@@ -27,7 +27,6 @@ use proto::control::{
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -562,9 +561,9 @@ impl Member {
         &self.shards
     }
 
-    /// Returns the sender for the shard that must mount a drive, or a slice of the device at `path`.
-    pub fn shard_for_drive(&self, drive: DriveId, path: &Path) -> &Sender<ToShard> {
-        self.shards.get(locked(&self.placement).assign(drive, path, self.shards.count()))
+    /// Returns the sender for the shard that must mount a drive, which has the position `slice` among the slices of its device.
+    pub fn shard_for_drive(&self, drive: DriveId, slice: proto::ShardId) -> &Sender<ToShard> {
+        self.shards.get(locked(&self.placement).assign(drive, slice, self.shards.count()))
     }
 
     /// Returns the index of the shard to which a drive was given.

@@ -388,10 +388,13 @@ fn mount(
     let (first_slice, superblock) = &mut slices[0];
     watch_for_failure(member, first_slice, superblock, expected.is_none());
     let (result_tx, result_rx) = mpsc::channel();
-    for ((drive, _), mount_id) in slices.into_iter().zip(mount_ids.into_iter().map(MountId)) {
+    for (index, ((drive, _), mount_id)) in
+        (0..).zip(slices.into_iter().zip(mount_ids.into_iter().map(MountId)))
+    {
+        let slice = proto::ShardId { index, count: mounted.slices };
         let result_tx = result_tx.clone();
         let on_mounted = Box::new(move |result| drop(result_tx.send(result)));
-        member.shard_for_drive(drive.id, &drive.path).send(ToShard::Drive { drive, mount_id, on_mounted });
+        member.shard_for_drive(drive.id, slice).send(ToShard::Drive { drive, mount_id, on_mounted });
     }
     drop(result_tx);
     let start = Instant::now();

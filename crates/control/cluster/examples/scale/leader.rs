@@ -38,6 +38,7 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
         zone: String::new(),
         free: DRIVE_BYTES,
         load: 0,
+        slice: None,
     };
     let mut placer = Placer::new(cluster.state.drives().iter().map(candidate).collect());
     let all =

@@ -108,6 +108,8 @@ pub(crate) struct Core {
     pub(super) next_proposal: u64,
     /// The proposals in flight, each with the party that waits for its result.
     pub(crate) pending: BTreeMap<Proposal, Waiter>,
+    /// The latest proposals that add a branch. Some may have ended.
+    pub(crate) new_branches: Vec<Proposal>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
     /// The values of `internal`.

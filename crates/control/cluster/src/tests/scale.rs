@@ -14,8 +14,14 @@ use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
 const NODES: u32 = 100;
 
 fn placer() -> Placer {
-    let candidate =
-        |n| Candidate { drive: drive_of(n), node: NodeId(n), zone: String::new(), free: 1 << 40, load: 0 };
+    let candidate = |n| Candidate {
+        drive: drive_of(n),
+        node: NodeId(n),
+        zone: String::new(),
+        free: 1 << 40,
+        load: 0,
+        slice: None,
+    };
     Placer::new((1..=NODES).map(candidate).collect())
 }
 

@@ -14,7 +14,7 @@ use crate::core::commands::command::Command;
 use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::service::ServiceEffect;
-use crate::stored::{AuditAppend, Requester};
+use crate::stored::{AuditAppend, Requester, Rollback, VolumeCreate};
 use proto::compat::FeatureLevel;
 use proto::control::MetaResponse;
 use proto::{RequestId, Span};
@@ -81,6 +81,10 @@ impl Core {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
+        if op.is::<VolumeCreate>() || op.is::<Rollback>() {
+            self.new_branches.retain(|earlier| self.pending.contains_key(earlier));
+            self.new_branches.push(proposal);
+        }
         let caller = self.requester(waiter, &op);
         let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
 

@@ -11,7 +11,7 @@ use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;
 use crate::stored::Class;
-use proto::{DriveId, NodeId};
+use proto::{BranchId, DriveId, Geometry, NodeId};
 use schema::refusal::AdminRefusal;
 
 /// Selects drives by whether they or their nodes are marked down.
@@ -76,23 +76,25 @@ impl Core {
                 zone: state.nodes()[&row.node].zone.clone(),
                 free: capacity.saturating_sub(used),
                 load: state.replicas_on(drive),
+                slice: self.slice(state, drive),
             });
         }
         candidates
     }
 
-    /// Places new chunks. As many as fit on the node `prefer` when they are full get a replica there.
+    /// Places the new chunks of `branch`, which `geometry` describes. As many as fit on the node `prefer` when they are full get a replica there.
     pub(crate) fn plan(
         &self,
         state: &MetaState,
+        branch: BranchId,
         class: Class,
-        chunks: u32,
-        chunk_shift: u8,
+        geometry: Geometry,
         prefer: Option<NodeId>,
         destination: &Destination,
     ) -> Result<Plan, AdminRefusal> {
+        let (chunks, chunk_shift) = (geometry.chunks(), geometry.chunk_shift);
         let room = prefer.map_or(u64::MAX, |node| self.room_for_guest(state, node, destination));
-        self.place_new(state, class, chunks, destination, |placer| {
+        self.place_new(state, branch, class, chunks, destination, |placer| {
             // A test of a host, and a claim that is confined to hosts with a copy, need a replica there in any case.
             let first = u32::try_from(room >> chunk_shift).unwrap_or(u32::MAX).max(1).min(chunks);
             let mut plan = placer.plan(class.copies(), first, 1 << chunk_shift, prefer)?;

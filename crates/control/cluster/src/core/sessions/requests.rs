@@ -284,7 +284,7 @@ impl Core {
         let candidates =
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
-        placer.avoid(state.avoided_drives(branch));
+        placer.set_branch(branch, state.avoided_drives(branch));
 
         let copies = row.class.copies();
         let mut replacements = Vec::new();

@@ -67,7 +67,7 @@ fn create(
         cx.check_old_backups(call, &name)?;
         let prefer = (near != 0).then_some(NodeId(near));
         let destination = state.new_destination(&name, &resolved.placement, &resolved.entry.local);
-        cx.core.plan(state, resolved.class, geometry.chunks(), chunk_shift, prefer, &destination)?
+        cx.core.plan(state, cx.core.next_branch(state), resolved.class, geometry, prefer, &destination)?
     };
     Ok(Reply::propose(resolved.into_command(name, geometry, plan)))
 }
@@ -119,7 +119,8 @@ fn resize(
         0 => Plan::default(),
         added => {
             let class = Class { min_in_sync: row.min_in_force, ..row.class };
-            cx.core.plan(state, class, added, geometry.chunk_shift, None, &state.destination(volume))?
+            let added = Geometry { size: u64::from(added) * geometry.chunk_bytes(), ..geometry };
+            cx.core.plan(state, branch, class, added, None, &state.destination(volume))?
         }
     };
     Ok(Reply::propose(VolumeResize { volume, from, to, plan }))

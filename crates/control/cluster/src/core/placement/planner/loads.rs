@@ -32,6 +32,7 @@ use crate::core::leader::Core;
 use crate::core::placement::planner::balance::ReplicaMove;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::planner::relocate::placer_in;
+use crate::core::placement::planner::slices::Slice;
 use crate::core::placement::pools::speed::Destination;
 use crate::core::placement::reservations::GUEST_MARGIN_PERCENT;
 use crate::core::placement::sizes::portion;
@@ -87,6 +88,7 @@ struct Load<'a> {
     drive: DriveId,
     /// The drive of which this is a slice, or else `drive`.
     whole: DriveId,
+    slice: Option<Slice>,
     node: NodeId,
     capacity: u64,
     used: u64,
@@ -101,6 +103,11 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
+    /// Returns whether another replica of the branch would be where it belongs on this drive.
+    fn is_home(&self, branch: BranchId) -> bool {
+        self.slice.is_none_or(|slice| slice.is_home(branch, self.replicas + 1))
+    }
+
     /// Returns the fill level that the drive has with `used` bytes.
     fn fill_at(&self, used: u64) -> u64 {
         let fill = u128::from(used) * u128::from(100 * PERCENT) / u128::from(self.capacity.max(1));
@@ -155,6 +162,7 @@ impl<'a> Loads<'a> {
             let load = Load {
                 drive: *id,
                 whole: state.whole_drive(*id),
+                slice: core.slice(state, *id),
                 node: row.node,
                 capacity: status.capacity,
                 used: status.used,
@@ -318,11 +326,14 @@ impl<'a> Loads<'a> {
                 let bytes = source.size_of(self.state, branch, chunk);
                 let fill = source.fill_at(source.used.saturating_sub(bytes));
                 let fill_max = fill + narrowed(MARGIN, fill + MARGIN, self.full);
+                // Slices differ in their counts on purpose, so that alone must not scatter a branch over them.
+                let position = |load: &Load| load.slice.map(|slice| slice.position);
                 let rank = |target: &Load| {
                     let per_replica = target.capacity_per_replica(1);
                     let is_worthwhile = relieves(per_replica, &source)
                         && target.fill_with(bytes) < fill_max
-                        && target.whole != source.whole;
+                        && target.whole != source.whole
+                        && (target.is_home(branch) || position(target) == position(&source));
                     is_worthwhile.then_some(per_replica)
                 };
                 self.try_move((branch, chunk), &config, source.drive, bytes, Reach::Copysets, rank);
@@ -332,7 +343,7 @@ impl<'a> Loads<'a> {
 
     /// Moves the chunk's replica on `from` to the drive with the highest `rank`, if there is one. A drive
     /// without a rank is not a worthwhile target. A fast target comes first if the volume asks for
-    /// one, and then a target on a copyset.
+    /// one, then a target on a copyset, and then the branch's home slice.
     fn try_move(
         &mut self,
         (branch, chunk): (BranchId, ChunkIndex),
@@ -396,7 +407,13 @@ impl<'a> Loads<'a> {
         let ranked =
             drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
         let best = ranked.filter(|(_, load)| fits(load)).max_by_key(|(rank, load)| {
-            (!avoided.contains(&load.drive), keeps_copyset(load), *rank, Reverse(load.drive))
+            (
+                !avoided.contains(&load.drive),
+                keeps_copyset(load),
+                load.is_home(branch),
+                *rank,
+                Reverse(load.drive),
+            )
         });
         let Some(to) = best.map(|(_, load)| load.drive) else { return };
 
@@ -433,7 +450,7 @@ impl<'a> Loads<'a> {
             }
             let bytes =
                 locations().map(|at| self.drives[&at.drive].size_of(state, branch, chunk)).max().unwrap_or(0);
-            let Some(target) = self.target_on(node, &destination, bytes, limit) else { return false };
+            let Some(target) = self.target_on(node, branch, &destination, bytes, limit) else { return false };
             let entry = self.sets.entry((placement.clone(), copies));
             let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, placement, copies));
 
@@ -448,9 +465,16 @@ impl<'a> Loads<'a> {
         true
     }
 
-    /// Returns the node's emptiest drive that stays within the fill level `limit` with `bytes` more, beside the space that
-    /// jobs have reserved.
-    fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64, limit: u64) -> Option<Load<'a>> {
+    /// Returns a drive of the node that stays within the fill level `limit` with `bytes` more, beside the space that jobs
+    /// have reserved. The branch's home slices come first, and then the emptiest drive.
+    fn target_on(
+        &self,
+        node: NodeId,
+        branch: BranchId,
+        destination: &Destination,
+        bytes: u64,
+        limit: u64,
+    ) -> Option<Load<'a>> {
         let Destination { placement, avoided, .. } = destination;
         let fill =
             |load: &Load| load.fill_with(bytes.saturating_add(self.core.granted(self.state, load.drive)));
@@ -461,7 +485,7 @@ impl<'a> Loads<'a> {
                 load.node == node && load.accepts_replicas && self.state.allows(placement, load.drive)
             })
             .filter(|load| fill(load) <= limit && !avoided.contains(&load.drive))
-            .min_by_key(|load| (fill(load), load.replicas))
+            .min_by_key(|load| (!load.is_home(branch), fill(load), load.replicas))
     }
 
     /// Records a move, and its effect on both drives.
@@ -556,6 +580,7 @@ fn copysets(
         zone: state.nodes()[&load.node].zone.clone(),
         free: load.capacity.saturating_sub(load.used),
         load: load.replicas,
+        slice: load.slice,
     };
     placer_in(state, placement, drives.values().map(candidate).collect()).copysets(copies)
 }

@@ -27,6 +27,7 @@ pub mod placement;
 mod priority;
 mod provision;
 pub(crate) mod relocate;
+pub mod slices;
 
 use crate::core::branches::verbs::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use crate::core::calls::ids::ProposalKey;

@@ -16,7 +16,8 @@
 //! A large volume is still spread over the cluster.
 
 use crate::core::placement::new_chunks::Plan;
-use proto::{DriveId, NodeId};
+use crate::core::placement::planner::slices::Slice;
+use proto::{BranchId, DriveId, NodeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -41,6 +42,8 @@ pub struct Candidate {
     pub free: u64,
     /// The number of replicas already on the drive.
     pub load: u64,
+    /// Set if the drive is one of several slices.
+    pub slice: Option<Slice>,
 }
 
 impl Candidate {
@@ -75,6 +78,8 @@ pub struct Placer {
     sets_by_node: BTreeMap<u8, BTreeMap<NodeId, Vec<Vec<NodeId>>>>,
     /// The drives that get a single replica only if no other drive keeps the copies as far apart.
     avoided: BTreeSet<DriveId>,
+    /// The branch whose replicas are being placed, if they are to prefer its home slices.
+    branch: Option<BranchId>,
 }
 
 impl Placer {
@@ -92,6 +97,7 @@ impl Placer {
             strict_zones: None,
             sets_by_node: BTreeMap::new(),
             avoided: BTreeSet::new(),
+            branch: None,
         }
     }
 
@@ -101,9 +107,22 @@ impl Placer {
         Placer { strict_zones: Some(zones), sets_by_node: BTreeMap::new(), ..self }
     }
 
-    /// Sets the drives that [`Placer::place_replica`] uses last.
-    pub(crate) fn avoid(&mut self, drives: BTreeSet<DriveId>) {
-        self.avoided = drives;
+    /// Sets the branch of the next replicas, and the drives that [`Placer::place_replica`] uses last for it.
+    pub(crate) fn set_branch(&mut self, branch: BranchId, avoided: BTreeSet<DriveId>) {
+        self.branch = Some(branch);
+        self.avoided = avoided;
+    }
+
+    /// Returns the slice of the same drive that should get `more` replicas instead of a candidate, or else that candidate.
+    /// Both are indexes in `candidates`.
+    fn home_of(&self, index: usize, more: u64) -> usize {
+        let candidate = &self.candidates[index];
+        let (Some(branch), Some(own)) = (self.branch, candidate.slice) else { return index };
+        let is_home = |other: &usize| {
+            let Candidate { slice, load, .. } = self.candidates[*other];
+            slice.is_some_and(|slice| slice.whole == own.whole && slice.is_home(branch, load + more))
+        };
+        self.nodes[&candidate.node].iter().copied().find(is_home).unwrap_or(index)
     }
 
     /// Removes `drives` from the candidates, unless `copies` replicas would then share a node or a zone.
@@ -229,7 +248,7 @@ impl Placer {
             }
         }
 
-        let groups = self.groups(&sets);
+        let groups = self.groups(&sets, chunks);
         let run = self.run(chunk_bytes);
         Ok(self.fill_groups(&groups, chunks as usize, run))
     }
@@ -328,6 +347,12 @@ impl Placer {
             (1..nodes.len()).all(|i| self.is_apart(nodes[i], &nodes[..i]))
         };
 
+        // The new branch shares its parent's drives, but its own session may run on another shard.
+        let home = |(index, candidate): (usize, &Candidate)| {
+            (candidate.drive, self.candidates[self.home_of(index, chunks as u64)].drive)
+        };
+        let homes = BTreeMap::from_iter(self.candidates.iter().enumerate().map(home));
+
         let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
         let mut colocated = Vec::with_capacity(chunks);
         for (drives, length) in like {
@@ -336,6 +361,7 @@ impl Placer {
                 break;
             }
             let group = same_drives(&locations, copies, drives, prefer).filter(are_apart);
+            let group = group.map(|group| Vec::from_iter(group.iter().map(|drive| homes[drive])));
             if let Some(group) = &group
                 && !numbers.contains_key(group)
                 && groups.len() < groups_max
@@ -353,10 +379,13 @@ impl Placer {
 
     /// Expands copysets into groups of drives. Group `k` takes drive `k` of each node, which keeps the number
     /// of drive combinations small too.
-    fn groups(&self, sets: &[Vec<NodeId>]) -> Vec<Vec<usize>> {
+    /// A drive whose home slice could take all `chunks` takes part only with that.
+    fn groups(&self, sets: &[Vec<NodeId>], chunks: u32) -> Vec<Vec<usize>> {
+        let is_used = |index: &usize| self.home_of(*index, chunks.into()) == *index;
+        let drives_of = |node| Vec::from_iter(self.nodes[node].iter().copied().filter(is_used));
         let mut groups = Vec::new();
         for set in sets {
-            let nodes = Vec::from_iter(set.iter().map(|node| &self.nodes[node]));
+            let nodes = Vec::from_iter(set.iter().map(drives_of));
             for k in 0..nodes.iter().map(|drives| drives.len()).max().unwrap_or(0) {
                 let group = nodes.iter().map(|drives| drives[k % drives.len()]).collect();
                 groups.push(group);
@@ -375,7 +404,7 @@ impl Placer {
     /// Chooses a drive for one more replica of a chunk whose other replicas are on the nodes `others`.
     ///
     /// The drive is on none of those nodes and is not in `excluded`. In order of priority, it is outside
-    /// `zones`, is not avoided, completes a copyset, and has the best score.
+    /// `zones`, is not avoided, completes a copyset, is not passed over for a home slice, and has the best score.
     pub fn place_replica(
         &mut self,
         copies: u8,
@@ -424,7 +453,8 @@ impl Placer {
             let apart = candidate.zone.is_empty() || !zones.contains(&candidate.zone);
             let fast = !self.avoided.contains(&candidate.drive);
             let is_neighbor = neighbors.contains(&candidate.node);
-            Some((apart, fast, is_neighbor, candidate.score(), Reverse(candidate.drive), index))
+            let is_at_home = self.home_of(index, 1) == index;
+            Some((apart, fast, is_neighbor, is_at_home, candidate.score(), Reverse(candidate.drive), index))
         };
         // A fast neighbor in another zone outranks all other drives, which then need not be examined.
         let near = neighbors.iter().flat_map(|node| &self.nodes[node]).filter_map(|i| rank(*i)).max();
@@ -482,7 +512,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     fn candidate(node: u32, drive: u64, zone: &str, free: u64) -> Candidate {
-        Candidate { drive: DriveId(drive), node: NodeId(node), zone: zone.into(), free, load: 0 }
+        Candidate { drive: DriveId(drive), node: NodeId(node), zone: zone.into(), free, load: 0, slice: None }
     }
 
     fn cluster(nodes: u32) -> Vec<Candidate> {
@@ -629,6 +659,40 @@ mod tests {
                     prop_assert!(plan.chunks.iter().all(|g| usize::from(*g) < plan.groups.len()));
                 }
             }
+        }
+    }
+
+    /// Returns a placer for three nodes, each with a drive of four slices that prefer up to 100 replicas.
+    fn sliced(branch: BranchId) -> Placer {
+        let slices = (1..=3).flat_map(|node| (0..4).map(move |index| (node, index))).map(|(node, index)| {
+            let whole = DriveId(u64::from(node) << 8);
+            let slice = Slice { whole, position: proto::ShardId { index, count: 4 }, replicas_max: 100 };
+            Candidate { slice: Some(slice), ..candidate(node, whole.slice(index).0, "", 1 << 40) }
+        });
+        let mut placer = Placer::new(slices.collect());
+        placer.set_branch(branch, BTreeSet::new());
+        placer
+    }
+
+    fn slices_used(plan: &Plan) -> BTreeSet<u64> {
+        plan.groups.iter().flatten().map(|drive| drive.0 & 0xff).collect()
+    }
+
+    #[test]
+    fn a_branch_stays_on_the_slice_of_its_shard_while_that_has_room() {
+        for branch in (1..=4).map(BranchId) {
+            let home = u64::from(proto::ShardId::index_of(branch, 4));
+            assert_eq!(slices_used(&sliced(branch).plan(3, 100, 1 << 28, None).unwrap()), [home].into());
+            assert_eq!(slices_used(&sliced(branch).plan(3, 101, 1 << 28, None).unwrap()).len(), 4);
+
+            let parent = [(vec![DriveId(0x100), DriveId(0x201), DriveId(0x302)], 10)];
+            let clone = sliced(branch).plan_like(3, 10, 1 << 28, None, &parent).unwrap();
+            assert_eq!(slices_used(&clone), [home].into());
+
+            let mut placer = sliced(branch);
+            let rebuilt =
+                (0..110).map(|_| placer.place_replica(3, &[NodeId(1), NodeId(2)], &[], &[]).unwrap());
+            assert_eq!(rebuilt.filter(|drive| drive.0 & 0xff == home).count(), 100);
         }
     }
 }

@@ -19,17 +19,18 @@ use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;
 use crate::stored::Class;
 use errors::{ErrorCode, Failure};
-use proto::NodeId;
+use proto::{BranchId, NodeId};
 use schema::refusal::AdminRefusal;
 use schema::rows::Placement;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 impl Core {
-    /// Runs `place` on the drives that are eligible for `chunks` new chunks of this class and destination.
+    /// Runs `place` on the drives that are eligible for `chunks` new chunks of this branch, class and destination.
     pub(crate) fn place_new(
         &self,
         state: &MetaState,
+        branch: BranchId,
         class: Class,
         chunks: u32,
         Destination { placement, avoided, admits_full }: &Destination,
@@ -54,7 +55,9 @@ impl Core {
         let missing = usize::from(class.copies()).saturating_sub(up.len());
         candidates.extend(likeliest_to_return(state, placement, absent, missing));
 
-        let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies()))
+        let mut placer = placer_in(state, placement, candidates).without(avoided, class.copies());
+        placer.set_branch(branch, BTreeSet::new());
+        let plan = place(&mut placer)
             .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies(), have, full))?;
         if up.len() < usize::from(class.min_in_sync()) {
             let need = class.min_in_sync();

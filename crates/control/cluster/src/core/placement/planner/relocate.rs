@@ -53,7 +53,7 @@ impl Placers {
         let entry = self.all.entry(state.branch_placement(branch));
         let placer =
             entry.or_insert_with_key(|placement| placer_in(state, placement, self.candidates.clone()));
-        placer.avoid(state.avoided_drives(branch));
+        placer.set_branch(branch, state.avoided_drives(branch));
         placer
     }
 }
@@ -212,7 +212,7 @@ impl Core {
         let mut narrower =
             is_tight.then(|| placer_in(state, &relocation.placement, self.move_targets(state)));
         let placer = narrower.as_mut().unwrap_or(placer);
-        placer.avoid(state.avoided_drives(branch));
+        placer.set_branch(branch, state.avoided_drives(branch));
 
         let items = relocation.choose(placer, RESYNCING_MAX.saturating_sub(busy).min(ITEMS_MAX));
         if !items.is_empty() {

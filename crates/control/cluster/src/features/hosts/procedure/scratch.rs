@@ -71,9 +71,9 @@ impl Procedure {
         let destination = state.new_destination(&name, &resolved.placement, &resolved.entry.local);
         let plan = view.core.plan(
             state,
+            view.core.next_branch(state),
             resolved.class,
-            geometry.chunks(),
-            geometry.chunk_shift,
+            geometry,
             near,
             &destination,
         )?;

@@ -370,7 +370,7 @@ pub(super) fn plan_like(
     };
     let runs = state.chunks(parent).into_iter().flat_map(|chunks| chunks.runs());
     let like = Vec::from_iter(runs.map(|run| (drives(run.first), run.chunks)));
-    cx.core.place_new(state, class, geometry.chunks(), destination, |placer| {
+    cx.core.place_new(state, cx.core.next_branch(state), class, geometry.chunks(), destination, |placer| {
         placer.plan_like(class.copies(), geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
     })
 }
