@@ -129,6 +129,9 @@ pub const JOURNAL_MIN: u64 = 4 << 20;
 pub const JOURNAL_MAX: u64 = 128 << 20;
 /// The default for the memory of a drive's block map and checksum cache, in bytes.
 pub const MAP_BYTES_DEFAULT: u64 = 512 << 20;
+/// While the block map has its default size, a host's drives share its memory divided by this number as their checksum
+/// cache. The checksums of 1 TiB take 1 GiB.
+pub const CHECKSUM_CACHE_DIVISOR: u64 = 64;
 /// The history memory of a store that has not been given a limit, and the least default for a host, in bytes.
 pub const HISTORY_BYTES_DEFAULT: u64 = 512 << 20;
 /// By default, a host's drives share its memory divided by this number as their history memory.

@@ -151,7 +151,8 @@ fn memory_when_full(size: u64, usage: &node::MapUsage) -> u64 {
     let table = usage.table_bytes.max(size / EXTENT as u64 * TABLE_BYTES_PER_EXTENT);
     // The indexes of scattered history take up to half as much again.
     let history = usage.history_limit_bytes / 2 * 3;
-    table + (usage.limit_bytes + history).min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
+    let checksums = usage.checksum_cache_limit_bytes.min(size / BLOCK as u64 * size_of::<u32>() as u64);
+    table + checksums + (usage.limit_bytes + history).min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {

@@ -116,6 +116,8 @@ pub struct MapUsage {
     pub map_bytes: u64,
     /// The part of the setting `block_map` that this store's map may take. The rest is for checksums and free pages.
     pub limit_bytes: u64,
+    /// The limit on the cache of checksums.
+    pub checksum_cache_limit_bytes: u64,
     /// The history memory in use.
     pub history_bytes: u64,
     /// The limit on the history memory.
@@ -142,6 +144,7 @@ impl MapUsage {
         self.loose_blocks += slice.loose_blocks;
         self.map_bytes += slice.map_bytes;
         self.limit_bytes += slice.limit_bytes;
+        self.checksum_cache_limit_bytes += slice.checksum_cache_limit_bytes;
         self.history_bytes += slice.history_bytes;
         self.history_limit_bytes += slice.history_limit_bytes;
         self.padded_layers += slice.padded_layers;

@@ -192,6 +192,11 @@ pub enum Event {
         /// [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
         bytes: u64,
     },
+    /// Lets the cache of checksums exceed its part of [`Event::MapLimit`]. It may arrive at any time.
+    ChecksumCache {
+        /// The limit. It has no effect if that part is larger.
+        bytes: u64,
+    },
     /// Sets the memory for sparse layers, which hold scattered history. It may arrive at any time.
     HistoryLimit {
         /// The limit. The table log may allow less; see

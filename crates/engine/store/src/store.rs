@@ -224,6 +224,7 @@ impl Store {
             }
             Event::CpuDelay(delay) => self.service_times.set_cpu_delay(delay),
             Event::MapLimit { bytes } => self.set_memory(Memory { map: bytes, ..self.memory }),
+            Event::ChecksumCache { bytes } => self.set_memory(Memory { checksums: bytes, ..self.memory }),
             Event::HistoryLimit { bytes } => self.set_memory(Memory { history: bytes, ..self.memory }),
             Event::SettleTime(span) => self.packer.set_settle_time(span),
             Event::Grow { offset, length } => {

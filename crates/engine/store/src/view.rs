@@ -123,6 +123,8 @@ pub struct Usage {
     pub map_bytes: u64,
     /// The size of the map in bytes at which writes wait for the cleaner.
     pub map_limit: u64,
+    /// The most bytes that the cache of checksums takes.
+    pub checksum_cache_limit: u64,
     /// The memory of the sparse layers in bytes.
     pub history_bytes: u64,
     /// The limit for that memory: the configured one, or less if the table log is too short. From 7/8 of it
@@ -605,6 +607,7 @@ impl Store {
             rewritten_bytes: self.rewriter.written_bytes,
             map_bytes: disk.table.map_bytes(),
             map_limit: disk.limits.map,
+            checksum_cache_limit: disk.checksum_cache_limit(),
             history_bytes: disk.table.sparse_bytes(),
             history_limit: disk.history_limit(),
             padded_layers: self.cleaner.padded_layers,

@@ -800,6 +800,7 @@ impl Drive {
                 loose_blocks: usage.loose_blocks,
                 map_bytes: usage.map_bytes,
                 limit_bytes: usage.map_limit,
+                checksum_cache_limit_bytes: usage.checksum_cache_limit,
                 history_bytes: usage.history_bytes,
                 history_limit_bytes: usage.history_limit,
                 padded_layers: usage.padded_layers,

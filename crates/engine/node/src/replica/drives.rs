@@ -22,7 +22,8 @@ use crate::status::DriveView;
 use proto::bugs::Bug;
 use proto::control::{DriveStatus, MetaRequest, StoredReplica};
 use proto::limits::{
-    FULL_PERCENT_DEFAULT, HISTORY_BYTES_DEFAULT, HISTORY_MEMORY_DIVISOR, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT,
+    CHECKSUM_CACHE_DIVISOR, FULL_PERCENT_DEFAULT, HISTORY_BYTES_DEFAULT, HISTORY_MEMORY_DIVISOR,
+    MAP_BYTES_DEFAULT, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT,
 };
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, MountId, NodeId, Refusal, RetentionList, Span, Time};
@@ -52,8 +53,10 @@ pub(crate) struct Drives {
     settle_time: Span,
     /// The bytes of memory for the block map of each whole drive, or `None` until metad has reported them.
     map_limit: Option<u64>,
-    /// The bytes of history memory that the host's drives share unless a setting says otherwise.
-    default_history_memory: u64,
+    /// In bytes.
+    host_memory: u64,
+    /// The bytes of the host's default checksum cache for each drive that metad has reported.
+    checksum_caches: BTreeMap<DriveId, u64>,
     /// The bytes of history memory for each drive that metad has reported.
     history_limits: BTreeMap<DriveId, u64>,
     /// The drives whose store received input in this event loop iteration.
@@ -75,6 +78,16 @@ impl std::ops::IndexMut<DriveIndex> for Drives {
     }
 }
 
+/// Divides `bytes` among drives in proportion to their `capacities`.
+fn divide(bytes: u64, capacities: &[(DriveId, u64)]) -> BTreeMap<DriveId, u64> {
+    let total: u128 = capacities.iter().map(|(_, capacity)| u128::from(*capacity)).sum();
+    let portion = |&(id, capacity): &(DriveId, u64)| {
+        let portion = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
+        Some((id, u64::try_from(portion).ok()?))
+    };
+    capacities.iter().filter_map(portion).collect()
+}
+
 impl Drives {
     /// `host_memory` is in bytes.
     pub fn new(host_memory: u64) -> Drives {
@@ -88,7 +101,8 @@ impl Drives {
             scrub_period: SCRUB_DEFAULT,
             settle_time: SETTLE_TIME_DEFAULT,
             map_limit: None,
-            default_history_memory: (host_memory / HISTORY_MEMORY_DIVISOR).max(HISTORY_BYTES_DEFAULT),
+            host_memory,
+            checksum_caches: BTreeMap::new(),
             history_limits: BTreeMap::new(),
             active: Vec::new(),
             rescue_ends: Time::ZERO,
@@ -264,6 +278,7 @@ impl Drives {
         drive.limit_history(outbox, self.history_limits.get(&id).copied());
 
         outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
+        self.limit_checksum_caches(outbox);
         true
     }
 
@@ -392,23 +407,30 @@ impl Drives {
         for drive in &self.all {
             drive.limit_map(outbox, Some(bytes));
         }
+        self.limit_checksum_caches(outbox);
+    }
+
+    /// Lets the checksum caches follow the host's memory, unless the administrator has limited the drives' memory.
+    fn limit_checksum_caches(&self, outbox: &mut Outbox) {
+        for drive in self.all_mounted() {
+            let Some(portion) = drive.id().and_then(|id| self.checksum_caches.get(&id)) else { continue };
+            let bytes = if self.map_limit == Some(MAP_BYTES_DEFAULT) { *portion } else { 0 };
+            drive.send(outbox, store::Event::ChecksumCache { bytes });
+        }
     }
 
     /// Divides `bytes` of history memory, or else the default, in proportion to the `capacities` of the host's drives.
-    /// That memory indexes the small writes that follow snapshots.
+    /// That memory indexes the small writes that follow snapshots. The checksum cache is divided in the same way.
     pub fn set_history_limit(
         &mut self,
         bytes: Option<u64>,
         capacities: &[(DriveId, u64)],
         outbox: &mut Outbox,
     ) {
-        let bytes = bytes.unwrap_or(self.default_history_memory);
-        let total: u128 = capacities.iter().map(|(_, capacity)| u128::from(*capacity)).sum();
-        let portion = |&(id, capacity): &(DriveId, u64)| {
-            let portion = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
-            Some((id, u64::try_from(portion).ok()?))
-        };
-        self.history_limits = capacities.iter().filter_map(portion).collect();
+        let default = (self.host_memory / HISTORY_MEMORY_DIVISOR).max(HISTORY_BYTES_DEFAULT);
+        self.history_limits = divide(bytes.unwrap_or(default), capacities);
+        self.checksum_caches = divide(self.host_memory / CHECKSUM_CACHE_DIVISOR, capacities);
+        self.limit_checksum_caches(outbox);
 
         for drive in self.all_mounted() {
             if let Some(limit) = drive.id().and_then(|id| self.history_limits.get(&id)) {

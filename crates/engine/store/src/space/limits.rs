@@ -30,12 +30,14 @@ const AMPLE_PERCENT: u64 = 70;
 pub(crate) struct Memory {
     /// For the map and for the cache of checksums.
     pub map: u64,
+    /// For the cache of checksums, if that is more than it gets of `map`.
+    pub checksums: u64,
     pub history: u64,
 }
 
 impl Default for Memory {
     fn default() -> Memory {
-        Memory { map: MAP_BYTES_DEFAULT, history: HISTORY_BYTES_DEFAULT }
+        Memory { map: MAP_BYTES_DEFAULT, checksums: 0, history: HISTORY_BYTES_DEFAULT }
     }
 }
 
@@ -55,9 +57,15 @@ impl Default for Limits {
 impl Disk {
     pub(crate) fn set_memory(&mut self, memory: Memory) {
         self.limits.memory = memory;
-        // An eighth of the map's memory caches checksums, and another is left for the list of holes.
-        self.rows.set_capacity(usize::try_from(memory.map / 8 / BLOCK as u64).unwrap_or(usize::MAX));
+        self.rows
+            .set_capacity(usize::try_from(self.checksum_cache_limit() / BLOCK as u64).unwrap_or(usize::MAX));
         self.update_limits();
+    }
+
+    /// Returns the bytes that the cache of checksums may take.
+    pub(crate) fn checksum_cache_limit(&self) -> u64 {
+        // An eighth of the map's memory caches checksums, and another is left for the list of holes.
+        self.limits.memory.checksums.max(self.limits.memory.map / 8)
     }
 
     /// Adapts the limits to the room in the log. Each checkpoint calls this, and the log has slack for one
