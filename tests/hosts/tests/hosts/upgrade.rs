@@ -214,7 +214,9 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
             ensure!(users()? == expected_users, "the daemons run as {}", users()?);
             host.sh("blockctl volume attach --list | grep -v failed | grep idle.sock")?;
             wait_for_cluster(host, 3, 3, 3)?;
-            host.sh("blockctl backup create idle; blockctl backup verify").map(drop)
+            // The backup daemon has restarted too, and takes a moment to report to metad.
+            eventually(60, || host.sh("blockctl backup create idle"))?;
+            host.sh("blockctl backup verify").map(drop)
         };
         // The cluster would otherwise restart the daemons at any time.
         host.sh("systemctl mask --now blockd-upgrade.socket")?;
