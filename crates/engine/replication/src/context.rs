@@ -92,6 +92,8 @@ pub(crate) struct Context {
     pub dirty: bool,
     /// Like `dirty`, but only the flushes need to be advanced.
     pub flush_dirty: bool,
+    /// Until this time, the session's thread counts as shared with small requests.
+    pub shared_until: Time,
     pub peers: Peers,
     pub members: Membership,
     pub unexamined: Unexamined,
@@ -118,6 +120,7 @@ impl Context {
             phase: if attached.placement.is_some() { Phase::Creating } else { Phase::Fencing },
             dirty: true,
             flush_dirty: false,
+            shared_until: Time::ZERO,
             peers,
             members: Membership::default(),
             unexamined: Unexamined::new(attached.unexamined.take()),
@@ -237,10 +240,15 @@ impl Context {
     }
 
     /// Like [`choose_readable`](Self::choose_readable), but avoids a drive with a queue if another is clearly
-    /// faster.
-    pub fn choose_for_data(&self, index: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
+    /// faster. The read is `blocks` long.
+    pub fn choose_for_data(&self, index: ChunkIndex, excluded: SlotSet, blocks: u32) -> Option<Slot> {
         let chunk = &self.members[index];
         let preferred = self.choose_readable(index, excluded)?;
+
+        // A scan of all replicas would fill the links on which the small requests get their responses.
+        if blocks >= proto::limits::BLOCKS_PER_EXTENT && self.now < self.shared_until {
+            return Some(preferred);
+        }
         let Some(to_beat) = self.peers[chunk[preferred].drive].reads.latency_to_beat(self.now) else {
             return Some(preferred);
         };

@@ -379,6 +379,12 @@ impl Node {
     /// Passes an event to a session, and then lets it send the writes that the links have room for.
     fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: replication::Event) {
         self.attachments.touch(id);
+        if let Some((session, _)) = self.attachments.running_session(id, instance) {
+            session
+                .set_relay_backlog(self.relay_backlog.filter(|_| self.links.level() >= FeatureLevel::V0_4));
+            session.set_shared_until(self.stream_limiter.active_until());
+        }
+
         self.step_session(now, id, instance, event);
         while self.may_send_write(now, id, instance) {
             self.step_session(now, id, instance, replication::Event::SendWrite);
@@ -388,11 +394,6 @@ impl Node {
     /// Returns whether a write waits in the session, and both the stream limiter and the links to its replicas accept it.
     fn may_send_write(&mut self, now: Time, id: AttachmentId, instance: Instance) -> bool {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
-        session.set_relay_backlog(if self.links.level() >= FeatureLevel::V0_4 {
-            self.relay_backlog
-        } else {
-            None
-        });
         let accepts = |node| self.links.accepts_write(node, session.branch());
         session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
             && self.stream_limiter.accepts_write(now, session)

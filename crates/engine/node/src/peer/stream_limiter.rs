@@ -52,6 +52,11 @@ impl StreamLimiter {
         self.window_min = bytes;
     }
 
+    /// Returns until when the last small request counts as recent.
+    pub fn active_until(&self) -> Time {
+        self.active_until
+    }
+
     /// Observes a request to a replica. Returns true if its session must be asked to slow down.
     pub fn observe(&mut self, now: Time, frame: &RequestFrame) -> bool {
         let (blocks, is_write) = match &frame.request {

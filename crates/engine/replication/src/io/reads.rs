@@ -103,7 +103,7 @@ impl Reads {
         let Segment { fetch, chunk, range, tried, second_pass, .. } = segment;
         let (excluded, view) = self.source(fetch);
 
-        if let Some(slot) = cx.choose_for_data(chunk, tried) {
+        if let Some(slot) = cx.choose_for_data(chunk, tried, range.count) {
             let depth = cx.peers.reads_mut(cx.members[chunk][slot].drive).begin();
             let request = Request::Read { view, range, bypass_cache: false, source_process: None };
             cx.call_replica(chunk, slot, Purpose::Fetch(Segment { depth, ..segment }, slot), request);

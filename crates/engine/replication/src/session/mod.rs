@@ -286,6 +286,11 @@ impl Session {
         self.relay.backlog_min = backlog;
     }
 
+    /// Keeps bulk reads on the preferred replica until `time`, for the sake of small requests on the same thread.
+    pub fn set_shared_until(&mut self, time: Time) {
+        self.cx.shared_until = time;
+    }
+
     /// Whether a program probably waits for the next unsent write.
     pub fn is_next_write_urgent(&self) -> bool {
         matches!(self.backlog.first(), Some((Lane::Guest(class), _)) if class.is_urgent())
