@@ -23,8 +23,9 @@ use std::collections::BTreeMap;
 /// The range of the bytes that may await their confirmations. The data crosses several links, and this is a link's range
 /// for two.
 const WINDOW: std::ops::RangeInclusive<usize> = 512 << 10..=4 << 20;
-/// The time for which data may wait in the queues of all those links together.
-const QUEUE_TOLERANCE: Span = Span::millis(1);
+/// The time for which data may wait in the queues of all those links together. Each link keeps a queue of its own for
+/// other writes. With less than their sum, the window would stay at its minimum while all hosts write.
+const QUEUE_TOLERANCE: Span = Span::millis(2);
 /// The longest wait for the confirmations. A guest notices no more than this if a link between replicas fails silently.
 const TIMEOUT: Span = Span::millis(100);
 /// How long the session sends all copies itself after staging has failed. A node closes a silent link within this time,
