@@ -49,6 +49,7 @@ subtest 'a change in Proxmox VE names the affected feature and the cause' => sub
         ['{ print_drivedevice_full', '{ Device::print_drivedevice_full', 'announce', 'vm_deviceplug'],
         ['$opt}, 1)', '$opt})', 'announce', 'check_drive_param'],
         ['$hotplug, $vmid', '$vmid', 'announce', 'vmconfig_update_disk'],
+        ['{statefile}', '{state}', 'let commits', 'vm_start_nolock'],
         ['snapshot => 0', '', 'announce', 'does not keep the options'],
         ["= 'migrate'", "= 'moving'", 'migrate running VMs$', 'phase1'],
         ['fuse { 0', 'fuse { 1', 'migrate running VMs with a TPM', 'qemu-storage-daemon'],
@@ -112,6 +113,8 @@ use PVE::QemuServer::Drive;
 sub parse_vm_config { $_[2] && $_[1] !~ /\d/ ? die : +{ $_[1] =~ /(\w+): (\w+)/ } }
 sub vm_start { lock_config(sub { vm_start_nolock() }) }
 sub vm_start_nolock {
+    my ($storecfg, $vmid, $conf, $params, $migrate_opts) = @_;
+    my @continues = ($params->{statefile}, $migrate_opts->{migratedfrom});
     $ENV{PVE_MIGRATED_FROM} = shift;
     activate_volumes();
     start_swtpm();
@@ -125,8 +128,8 @@ sub pbs_live_restore { vm_start_nolock() }
 sub live_import_from_files { vm_start_nolock() }
 sub parse_drive { +{ shared => 0, snapshot => 0 } }
 sub print_drivedevice_full { $drive->{interface} and $device = 'virtio-blk-pci'; return $device; }
-sub config_to_command { print_drivedevice_full() }
-sub vm_deviceplug { print_drivedevice_full() }
+sub config_to_command { my ($storecfg, $vmid, $conf) = @_; print_drivedevice_full("$scsihw_type,id=") }
+sub vm_deviceplug { print_drivedevice_full($deviceid, $device, "$scsihw_type,id="); qemu_deviceadd() }
 sub vmconfig_update_disk { my ($storecfg, $conf, $hotplug, $vmid, $opt, $value) = @_; die "skip\n" }
 package PVE::API2::Qemu;
 my $check_drive_param = sub { PVE::QemuServer::parse_drive($param->{$opt}, 1); $param->{$opt} = print_drive() };

@@ -41,6 +41,7 @@ use PVE::Storage::Custom::Blockd::LastStatus;
 use PVE::Storage::Custom::Blockd::Leftovers;
 use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Qemu;
+use PVE::Storage::Custom::Blockd::QueueLimits;
 use PVE::Storage::Custom::Blockd::TemporaryDevice;
 use PVE::Storage::Custom::Blockd::Tpm;
 use PVE::Storage::Custom::Blockd::Wait;
@@ -294,6 +295,7 @@ sub on_update_hook_full($class, $storeid, $scfg, $changes, $deleted = undef, @) 
 
 sub activate_storage($class, $storeid, @) {
     PVE::Storage::Custom::Blockd::BlockSize::install();
+    PVE::Storage::Custom::Blockd::QueueLimits::install();
     # This precedes every status(), so it must not wait for the cluster.
     die "blockd: storage '$storeid' needs blockd on this host;"
         . " fix: run 'blockctl cluster join TOKEN', or 'systemctl start blockd'\n"

@@ -17,6 +17,7 @@ use List::Util qw(all any first);
 
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl);
 use PVE::Storage::Custom::Blockd::Guests;
+use PVE::Storage::Custom::Blockd::Wrap qw(wrap);
 
 use constant {
     PHYSICAL_BYTES => 4096,
@@ -100,17 +101,6 @@ my sub defer_changed_mark($original, @arguments) {
         die "skip\n" if $old_volid eq $new_volid && (is_marked($old) xor is_marked($new));
     }
     return $original->(@arguments);
-}
-
-# Wraps a function of PVE::QemuServer once, and returns whether that function exists.
-my sub wrap($name, $wrapper) {
-    state %is_wrapped;
-    return 1 if $is_wrapped{$name};
-    my $original = PVE::QemuServer->can($name) or return 0;
-    no strict 'refs';
-    no warnings qw(redefine prototype);
-    *{"PVE::QemuServer::$name"} = sub(@arguments) { $wrapper->($original, @arguments) };
-    return $is_wrapped{$name} = 1;
 }
 
 # Wraps the functions, if this program has loaded qemu-server.

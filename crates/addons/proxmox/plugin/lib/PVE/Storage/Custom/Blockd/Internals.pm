@@ -114,6 +114,17 @@ our @NEEDS = (
         },
     },
     {
+        feature => "let commits overtake a guest's writeback",
+        calls => [qw(
+            PVE::QemuConfig->write_config PVE::QemuServer::qemu_deviceadd PVE::QemuServer::vm_start_nolock
+        )],
+        contains => [
+            vm_start_nolock => qr/\(\$storecfg, \$vmid, \$conf, \$params, \$migrate_opts\).*\{statefile\}.*\{migratedfrom\}/s,
+            config_to_command => qr/\$storecfg,\s+\$vmid,\s+\$conf\b.*"\$scsihw_type,id=/s,
+            vm_deviceplug => qr/\$deviceid, \$device\b.*"\$scsihw_type,id=.*(?<!:)qemu_deviceadd\(/s,
+        ],
+    },
+    {
         feature => 'export and import disks',
         calls => [qw(PVE::Storage::Plugin::read_common_header PVE::Storage::Plugin::write_common_header)],
     },
