@@ -5,8 +5,11 @@ use crate::firewall::Firewall;
 use crate::membership::{Cluster, resolve};
 use crate::network::Network;
 use crate::nodes::{self, Node};
+use crate::queues;
 use errors::health_codes;
 use grpc::v1::{Area, ClusterSample, Finding, Grade};
+use std::fs;
+use std::path::Path;
 
 /// The program of the package `blockd-pve` that checks and extends LVM's filter.
 pub(crate) const LVM_FILTER: &str = "/usr/libexec/blockd-pve/lvm-filter";
@@ -35,7 +38,7 @@ fn check_all(sample: &ClusterSample) -> Result<Vec<Result<Option<Finding>>>> {
         nodes: resolve(members.map(|node| &node.data_address))?,
         ..Cluster::default()
     };
-    let mut results = vec![check_firewall(nodes::local(&nodes), &cluster)];
+    let mut results = vec![check_firewall(nodes::local(&nodes), &cluster), check_queues(&nodes)];
     results.extend(nodes::on_each(&nodes, |node| check_node(node, &cluster)).into_iter().flatten());
     Ok(results)
 }
@@ -61,6 +64,44 @@ fn check_firewall(local: &Node, cluster: &Cluster) -> Result<Option<Finding>> {
             .into(),
         next_command: "blockctl proxmox firewall".into(),
         ..warning(Area::Links, health_codes::PROXMOX_FIREWALL, summary.into())
+    }))
+}
+
+fn check_queues(nodes: &[Node]) -> Result<Option<Finding>> {
+    /// More VMs would make the finding hard to read.
+    const NAMED_MAX: usize = 5;
+
+    // A file can vanish at any time, because its VM migrates or is deleted.
+    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let storages = read(Path::new("/etc/pve/storage.cfg"));
+    let storages = queues::nbd_storages(&storages);
+
+    let mut affected = Vec::new();
+    for node in nodes {
+        let directory = format!("/etc/pve/nodes/{}/qemu-server", node.name);
+        for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            let config = read(&path);
+            let disks = queues::unlimited_disks(&config, &storages);
+            let id = path.file_stem().and_then(|id| id.to_str()?.parse::<u32>().ok());
+            if let Some(id) = id
+                && !disks.is_empty()
+            {
+                affected.push((id, disks.join(", ")));
+            }
+        }
+    }
+    affected.sort();
+
+    let summary = format!("commits wait behind large writes in {}", proto::text::count(affected.len(), "VM"));
+    let named =
+        Vec::from_iter(affected.iter().take(NAMED_MAX).map(|(id, disks)| format!("VM {id} ({disks})")));
+    Ok((!affected.is_empty()).then(|| Finding {
+        cause: format!(
+            "blockd cannot limit the queue of a VirtIO Block disk or a shared controller: {}",
+            named.join("; ")
+        ),
+        remedy: "if they run databases, give them SCSI disks and the controller VirtIO SCSI single".into(),
+        ..warning(Area::Hosts, health_codes::PROXMOX_DISK_QUEUES, summary)
     }))
 }
 

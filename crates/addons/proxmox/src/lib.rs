@@ -11,6 +11,7 @@ pub mod firewall;
 mod membership;
 mod network;
 pub mod nodes;
+mod queues;
 pub mod setup;
 
 /// The result of an operation.

@@ -398,6 +398,11 @@ health_codes! {
     /// another card; 1 Gbit/s is enough. Only `blockctl doctor` reports this.
     PROXMOX_COROSYNC_LINK "blockd shares corosync's link"
 
+    /// These VMs have VirtIO Block disks on blockd, or SCSI disks that share a controller. While such a guest copies a large
+    /// file, its databases' commits wait for up to 160 MiB of that file. If that matters, use SCSI disks with the controller
+    /// VirtIO SCSI single; see `docs/guides/proxmox.md#commits-during-large-writes`. Only `blockctl doctor` reports this.
+    PROXMOX_DISK_QUEUES "Commits wait behind large writes"
+
     /// The firewall of Proxmox VE is enabled, and lacks a rule or an address that `blockctl proxmox firewall` adds.
     /// Unless rules of your own admit blockd, a host is cut off when it next reconnects. Only `blockctl doctor`
     /// reports this.
