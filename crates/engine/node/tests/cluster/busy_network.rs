@@ -434,3 +434,79 @@ fn stream_is_restricted_only_while_small_requests_reach_one_of_its_nodes() {
         assert!(is_restricted(&mut guests), "the stream's own small requests count too");
     }
 }
+
+/// Returns a cluster on which a stream has been running for a second, with its branch and its guest.
+fn relayed_stream(replicas: [u32; 3]) -> (Cluster, BranchId, [Guest; 1]) {
+    let (mut cluster, branches) = with_volumes(4, &[replicas]);
+    let mut guests = [Guest::writer(0, MIB, 8)];
+    run(&mut cluster, &mut guests, Span::secs(1));
+    guests[0].bytes = 0;
+    (cluster, branches[0], guests)
+}
+
+/// Asserts that the stream ends without a dropped replica, and that every replica has its data.
+#[track_caller]
+fn assert_stream_is_stored(mut cluster: Cluster, branch: BranchId, mut guests: [Guest; 1]) {
+    drain(&mut cluster, &mut guests);
+    assert_eq!(drops(&cluster), []);
+    let expected = store::view::BlockView::Data(proto::checksum::Checksum::of(CLUSTER, &[7; 4096]));
+    for member in &cluster.metad.chunks(branch)[0].members {
+        for block in (0..8 * 256).step_by(16) {
+            assert_eq!(cluster.block(member.location.node.0, branch, proto::ChunkIndex(0), block), expected);
+        }
+    }
+}
+
+#[test]
+fn a_stream_gets_the_whole_link_with_and_without_a_local_copy() {
+    for replicas in [[1, 2, 3], [2, 3, 4]] {
+        let (mut cluster, branch, mut guests) = relayed_stream(replicas);
+        run(&mut cluster, &mut guests, Span::secs(3));
+        assert!(guests[0].bytes > 3 * BANDWIDTH * 8 / 10, "{replicas:?}: {} bytes", guests[0].bytes);
+        assert_stream_is_stored(cluster, branch, guests);
+    }
+}
+
+#[test]
+fn a_stream_goes_on_directly_while_its_replicas_cannot_reach_each_other() {
+    let (mut cluster, branch, mut guests) = relayed_stream([1, 2, 3]);
+    cluster.partitions.extend([(NodeId(2), NodeId(3)), (NodeId(3), NodeId(2))]);
+    run(&mut cluster, &mut guests, Span::secs(7));
+    assert!(guests[0].bytes > 7 * BANDWIDTH * 4 / 10, "{} bytes", guests[0].bytes);
+
+    cluster.end_partitions();
+    run(&mut cluster, &mut guests, Span::secs(6));
+    guests[0].bytes = 0;
+    run(&mut cluster, &mut guests, Span::secs(2));
+    assert!(guests[0].bytes > 2 * BANDWIDTH * 8 / 10, "relaying has not resumed");
+    assert_stream_is_stored(cluster, branch, guests);
+}
+
+#[test]
+fn a_record_without_its_staged_data_causes_a_resend_and_blames_no_drive() {
+    use proto::message::{Request, RequestFrame, Scope};
+
+    let (mut cluster, branch, mut guests) = relayed_stream([1, 2, 3]);
+    let epoch = cluster.metad.epoch(branch);
+    let record = proto::Record {
+        kind: proto::RecordKind::Write,
+        branch,
+        chunk: proto::ChunkIndex(0),
+        range: proto::BlockRange::new(0, 16),
+        version: proto::Version::new(epoch, 1 << 20),
+        generation: proto::Generation::FIRST,
+        incarnation: proto::Incarnation(1),
+        key: proto::KeyId(0),
+        checksums: Default::default(),
+    };
+    let scope = Scope { drive: drive_of(2), branch, epoch, ..Scope::default() };
+    let frame = RequestFrame { token: 1, scope, request: Request::StagedWrite { record, has_credit: true } };
+    let mut bytes = Vec::new();
+    proto::frame::encode_request(&mut bytes, &frame);
+
+    let link = cluster.incoming_link(1, 2);
+    cluster.inject_bytes(2, link, bytes);
+    run(&mut cluster, &mut guests, Span::secs(2));
+    assert!(cluster.seen.closed_links.contains(&(NodeId(2), link)));
+    assert_stream_is_stored(cluster, branch, guests);
+}

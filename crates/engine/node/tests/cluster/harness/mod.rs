@@ -331,6 +331,12 @@ impl Cluster {
         self.reset_connections(|ends| ends.iter().any(|(end, _)| *end == NodeId(node)));
     }
 
+    /// Returns the end on `to` of the link that `from` has dialled.
+    pub fn incoming_link(&self, from: u32, to: u32) -> LinkId {
+        let is_it = |[dialler, acceptor]: &&Connection| (dialler.0, acceptor.0) == (NodeId(from), NodeId(to));
+        self.connections.iter().find(is_it).expect("the nodes are connected")[1].1
+    }
+
     fn reset_connections(&mut self, filter: impl Fn(Connection) -> bool) {
         let reset: Vec<Connection> = self.connections.extract_if(.., |ends| filter(*ends)).collect();
         for (node, link) in reset.into_iter().flatten() {

@@ -17,6 +17,7 @@ mod merges;
 mod read_back;
 mod retention;
 mod rules;
+mod scans;
 
 use bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
