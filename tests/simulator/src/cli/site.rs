@@ -48,7 +48,9 @@ impl Cli {
         println!(
             "Simulated: {network} of {link_mbit} Mbit/s, {drives} drives, {cpu_micros} µs of CPU time per MiB\n"
         );
-        println!("| Case | Median commit | p99 | Bulk I/O |\n| --- | ---: | ---: | ---: |");
+        println!(
+            "| Case | Median commit | p99 | Bulk I/O | Longest stall | Bytes sent per byte |\n| --- | ---: | ---: | ---: | ---: | ---: |"
+        );
         for (_, title, result) in &rows {
             match result {
                 Ok(figures) => println!("| {title} | {} |", cells(*figures).join(" | ")),
@@ -59,8 +61,10 @@ impl Cli {
     }
 }
 
-fn cells(Figures { commit, rate }: Figures) -> [String; 3] {
+fn cells(Figures { commit, rate, stall, sent_percent }: Figures) -> [String; 5] {
     let millis = |time: Span| format!("{:.2} ms", time.0 as f64 / 1e6);
     let (median, tail) = commit.map(|(median, tail)| (millis(median), millis(tail))).unwrap_or_default();
-    [median, tail, if rate > 0 { format!("{rate} MB/s") } else { String::new() }]
+    let bulk = [format!("{rate} MB/s"), millis(stall), format!("{:.2}", sent_percent as f64 / 100.0)];
+    let [rate, stall, sent] = if rate > 0 { bulk } else { Default::default() };
+    [median, tail, rate, stall, sent]
 }

@@ -130,6 +130,10 @@ pub struct Cluster {
     pub last_bulk_read: Time,
     /// The time during which such reads have followed each other without a pause.
     pub bulk_read_time: Span,
+    /// The bytes that each host has sent to others.
+    pub bytes_sent: [u64; HOSTS],
+    /// Two hosts between which the network loses everything.
+    pub cut: Option<[HostIndex; 2]>,
     hardware: Hardware,
     queue: Queue<Step>,
     hosts: Vec<Host>,
@@ -154,6 +158,8 @@ impl Cluster {
             drops: 0,
             last_bulk_read: Time::ZERO,
             bulk_read_time: Span(0),
+            bytes_sent: [0; HOSTS],
+            cut: None,
             hardware,
             queue: Queue::default(),
             hosts: Vec::new(),
@@ -258,6 +264,11 @@ impl Cluster {
         self.queue.push(at, Step::Output(Output::Alarm(number)));
     }
 
+    /// Returns the bytes that compression has saved on a host.
+    pub fn saved_bytes(&self, host: HostIndex) -> u64 {
+        self.hosts[host].shards.iter().flat_map(|shard| shard.node.drives()).map(|drive| drive.saved).sum()
+    }
+
     /// Stops a host for good.
     pub fn kill(&mut self, host: HostIndex) {
         self.hosts[host].is_dead = true;
@@ -288,7 +299,10 @@ impl Cluster {
                 self.shard(at).timer = Time::NEVER;
                 self.enqueue(at, Input::Event(Event::Wake));
             }
+            Step::Transmit(from, to, _)
+                if self.cut.is_some_and(|cut| cut.contains(&from) && cut.contains(&to.0)) => {}
             Step::Transmit(from, to, segment) => {
+                self.bytes_sent[from] += segment.range.len() as u64;
                 let uplink = &mut self.uplinks[if network.is_loopback { 0 } else { from }];
                 let duration = network.time_for(segment.range.len());
                 // The switch forwards the first packet of a segment while the others are still arriving.
@@ -340,6 +354,9 @@ impl Cluster {
         let cpu = self.hardware.cpu;
         let shard = self.shard(at);
         let mut clock = now + cpu.iteration();
+        let decompressed =
+            |node: &Node| node.stores().map(|(_, store)| store.decompressed_blocks()).sum::<u64>();
+        let decompressed_before = decompressed(&shard.node);
         let mut taken = BTreeMap::new();
         for input in std::mem::take(&mut shard.inbox) {
             if let Some((socket, bytes, limit)) = input.socket() {
@@ -364,6 +381,7 @@ impl Cluster {
             }
         }
         shard.node.handle(now, Event::IterationEnd);
+        clock = clock + cpu.decompression(decompressed(&shard.node) - decompressed_before);
         while let Some(effect) = self.shard(at).node.poll() {
             self.perform(at, &mut clock, effect);
         }
@@ -386,7 +404,7 @@ impl Cluster {
         let cpu = self.hardware.cpu;
         match effect {
             Effect::Io { io, op, .. } => {
-                *clock = *clock + cpu.drive(bytes_of(&op));
+                *clock = *clock + cpu.drive(&op);
                 self.queue.push(*clock, Step::Submit(at, io, op));
             }
             Effect::Send { link, bytes } => self.send(at, clock, link, bytes.into_vec()),

@@ -160,8 +160,14 @@ impl Cpu {
         self.share(35, bytes)
     }
 
-    /// Returns the cost of a drive's read or write.
-    pub(super) fn drive(self, bytes: usize) -> Span {
-        self.share(5, bytes)
+    /// Returns the cost of a drive's operation. Writes come in batches, whose fixed cost is part of an iteration.
+    pub(super) fn drive(self, op: &IoOp) -> Span {
+        let fixed = if matches!(op, IoOp::Read { .. }) { self.write_per_mib.0 / 200 } else { 0 };
+        Span(fixed + self.share(5, bytes_of(op)).0)
+    }
+
+    /// Returns the cost of decompressing `blocks`. It was measured with text.
+    pub(super) fn decompression(self, blocks: u64) -> Span {
+        Span(self.share(120, proto::limits::BLOCK).0 * blocks)
     }
 }

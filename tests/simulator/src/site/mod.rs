@@ -7,19 +7,23 @@
 mod cluster;
 mod guests;
 mod hardware;
+mod queues;
 
 pub use hardware::{Cpu, Drive, Hardware, Network};
+pub use queues::Frontend;
 
 use crate::world::Failure;
 use ::cluster::stored::{SettingSet, setting_set::Setting};
 use cluster::HOSTS;
-use guests::{Site, VOLUMES, Work, hosts_of};
+use guests::{Site, VOLUMES, Work, hosts_of, neighbor};
 use proto::Span;
 
 /// A measurement lasts as long as one link needs for this many bytes, after a quarter as many for warming up.
 const MEASURED_BYTES: usize = 400 << 20;
 /// The number of commits that are measured where no stream sets the duration.
 const COMMITS: usize = 400;
+/// A database's usual commit.
+const COMMIT: Work = Work::Commit(8 << 10);
 
 /// What happens on the site. The commits and the single stream are those of volume 0, whose guest is on host 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,10 +32,22 @@ pub enum Case {
     Quiet,
     /// Commits beside a stream of writes to the same volume.
     SameVolume,
+    /// Commits while their Linux guest writes a file back.
+    Writeback(Frontend),
+    /// Commits beside a checkpoint on the same volume, in requests of 64 KiB.
+    Checkpoint,
+    /// Commits of 128 KiB beside a stream of writes to the same volume.
+    LargeCommits,
     /// Commits beside a stream of writes to a volume on the same hosts and slices.
     OtherVolume,
     /// Commits beside a stream of writes to a volume on the same hosts, but other shards.
     OtherShards,
+    /// Commits while a volume on the same hosts and shards is read at full speed.
+    PlainScan,
+    /// The same with a compressed volume.
+    CompressedScan,
+    /// The same after a quarter of the volume's blocks have changed under a snapshot.
+    FragmentedScan,
     /// Commits while their host reads a snapshot of the volume at full speed.
     LocalBackup,
     /// Commits while a host without a copy reads that snapshot.
@@ -40,6 +56,8 @@ pub enum Case {
     Rebuild,
     /// A stream of writes, and nothing else.
     StreamAlone,
+    /// A stream of writes, during which the network fails silently between its two remote replicas.
+    StreamWithCut,
     /// A stream of writes, while each other volume makes 25 small requests per second.
     StreamAmongLight,
     /// A stream of writes on each host, among lightly used volumes.
@@ -51,23 +69,36 @@ pub enum Case {
 /// The results of a [`Case`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Figures {
-    /// The median and the 99th percentile of the time for a write of 8 KiB and a flush, if the case has commits.
+    /// The median and the 99th percentile of the time for a write and a flush, if the case has commits.
     pub commit: Option<(Span, Span)>,
     /// The speed of all streams together, or of the rebuild between its pauses, in MB/s.
     pub rate: u64,
+    /// The longest time in which no request of a stream has completed.
+    pub stall: Span,
+    /// The bytes that host 0 has sent, as a percentage of the streams' bytes.
+    pub sent_percent: u64,
 }
 
 impl Case {
     /// All cases, each with its title.
-    pub const ALL: [(Case, &str); 11] = [
+    pub const ALL: [(Case, &str); 20] = [
         (Case::Quiet, "Commits on a quiet cluster"),
         (Case::SameVolume, "Commits beside a stream on the same volume"),
+        (Case::Writeback(Frontend::Nbd), "Commits beside Linux's writeback, QEMU's NBD client"),
+        (Case::Writeback(Frontend::LimitedNbd), "The same with the limits for Proxmox VE"),
+        (Case::Writeback(Frontend::VhostUser), "The same with vhost-user-blk"),
+        (Case::Checkpoint, "Commits beside a checkpoint in requests of 64 KiB"),
+        (Case::LargeCommits, "Commits of 128 KiB beside a stream"),
         (Case::OtherVolume, "Commits beside a stream on another volume"),
         (Case::OtherShards, "The same, on other shards"),
+        (Case::PlainScan, "Commits beside a scan of another volume"),
+        (Case::CompressedScan, "The same, compressed"),
+        (Case::FragmentedScan, "The same, changed under a snapshot"),
         (Case::LocalBackup, "Commits beside a backup on their host"),
         (Case::RemoteBackup, "Commits beside a backup on another host"),
         (Case::Rebuild, "Commits beside the rebuild of a host"),
         (Case::StreamAlone, "Sequential writes alone"),
+        (Case::StreamWithCut, "The same while the link between two replicas fails"),
         (Case::StreamAmongLight, "Sequential writes beside 47 lightly used volumes"),
         (Case::AllWrite, "Seven hosts write"),
         (Case::AllRead, "Seven hosts read"),
@@ -95,6 +126,10 @@ impl Case {
         site.run(Span(duration.0 / 4));
         site.reset();
         let start = site.cluster.now;
+        if self == Case::StreamWithCut {
+            let [_, remote @ ..] = hosts_of(0);
+            site.cluster.cut = Some(remote);
+        }
         if self == Case::Quiet {
             site.run_until(|site| site.results.commits.len() == COMMITS);
         } else {
@@ -107,31 +142,47 @@ impl Case {
 
     fn start(self, site: &mut Site) {
         let disks = Vec::from_iter((0..VOLUMES).map(|volume| site.attach(volume)));
-        let streams = match self {
-            Case::Quiet | Case::Rebuild => Vec::new(),
-            Case::SameVolume | Case::StreamAlone | Case::StreamAmongLight => vec![disks[0]],
-            Case::OtherVolume => vec![disks[4 * HOSTS]],
-            Case::OtherShards => vec![disks[site.volume_on_other_shards()]],
+        let (streams, work) = match self {
+            Case::Quiet | Case::Rebuild => (Vec::new(), Work::WriteStream),
+            Case::SameVolume
+            | Case::LargeCommits
+            | Case::StreamAlone
+            | Case::StreamWithCut
+            | Case::StreamAmongLight => (vec![disks[0]], Work::WriteStream),
+            Case::Writeback(frontend) => (vec![disks[0]], Work::Writeback(frontend)),
+            Case::Checkpoint => (vec![disks[0]], Work::Checkpoint),
+            Case::OtherVolume => (vec![disks[neighbor(true)]], Work::WriteStream),
+            Case::OtherShards => (vec![disks[neighbor(false)]], Work::WriteStream),
+            Case::PlainScan | Case::CompressedScan | Case::FragmentedScan => {
+                let volume = neighbor(true);
+                site.fill(disks[volume]);
+                match self {
+                    Case::CompressedScan => site.compress(volume),
+                    Case::FragmentedScan => site.fragment(volume, disks[volume]),
+                    _ => {}
+                }
+                (vec![disks[volume]], Work::ReadStream)
+            }
             Case::LocalBackup | Case::RemoteBackup => {
                 site.fill(disks[0]);
-                vec![site.open_snapshot(0, if self == Case::LocalBackup { 0 } else { 2 })]
+                (vec![site.open_snapshot(0, if self == Case::LocalBackup { 0 } else { 2 })], Work::ReadStream)
             }
-            Case::AllWrite => disks[..HOSTS].to_vec(),
+            Case::AllWrite => (disks[..HOSTS].to_vec(), Work::WriteStream),
             Case::AllRead => {
                 disks[..HOSTS].iter().for_each(|&disk| site.fill(disk));
-                disks[..HOSTS].to_vec()
+                (disks[..HOSTS].to_vec(), Work::ReadStream)
             }
         };
         match self {
-            Case::StreamAlone => {}
+            Case::StreamAlone | Case::StreamWithCut => {}
             Case::StreamAmongLight | Case::AllWrite | Case::AllRead => {
                 disks[streams.len()..].iter().for_each(|&disk| site.start(disk, Work::Light));
             }
-            _ => site.start(disks[0], Work::Commit),
+            Case::LargeCommits => site.start(disks[0], Work::Commit(128 << 10)),
+            _ => site.start(disks[0], COMMIT),
         }
-        let reads = matches!(self, Case::LocalBackup | Case::RemoteBackup | Case::AllRead);
         for disk in streams {
-            site.start(disk, if reads { Work::ReadStream } else { Work::WriteStream });
+            site.start(disk, work);
         }
     }
 }
@@ -146,7 +197,7 @@ fn measure_rebuild(mut site: Site) -> Figures {
     site.cluster.apply(SettingSet { setting: Some(Setting::DownOut(5000)) });
     site.cluster.kill(DEAD);
     site.run(Span::secs(4));
-    site.start(disk, Work::Commit);
+    site.start(disk, COMMIT);
     site.bulk_read_within = Some(Span::millis(1));
     let before = site.cluster.bulk_read_time;
     site.run_until(|site| site.cluster.state.index().unhealthy.is_empty());
@@ -159,5 +210,10 @@ fn figures(site: Site, elapsed: Span) -> Figures {
     let mut commits = site.results.commits;
     commits.sort_unstable();
     let percentile = |percent: usize| commits.get(commits.len() * percent / 100).copied();
-    Figures { commit: percentile(50).zip(percentile(99)), rate: site.results.bytes * 1000 / elapsed.0 }
+    Figures {
+        commit: percentile(50).zip(percentile(99)),
+        rate: site.results.bytes * 1000 / elapsed.0,
+        stall: site.results.stall,
+        sent_percent: site.cluster.bytes_sent[0] * 100 / site.results.bytes.max(1),
+    }
 }
