@@ -17,6 +17,7 @@ mod runner;
 mod scenario;
 mod shares;
 mod site;
+mod writeback;
 
 use anyhow::Result;
 use runner::Options;
@@ -26,6 +27,8 @@ use std::path::PathBuf;
 pub enum Benchmark {
     /// IOPS, latency, CPU time and drive bytes, beside the floor, a raw file, an earlier build and Ceph
     Targets(Options),
+    /// The figures of the README: long runs with snapshots and rewind, beside Ceph (40 minutes, 27 GB of disk)
+    Published(Options),
     /// Eight volumes with one and with two shards per node, and a model of larger hosts (3 minutes)
     Shards(Options),
     /// Placement, rebuilds and the risk of data loss with up to 1,000 simulated nodes, and 100,000 volumes (5 minutes)
@@ -77,6 +80,8 @@ pub enum Benchmark {
     Backups,
     /// The flushes and the rate of small files that a Linux guest copies into a share (needs root)
     Shares,
+    /// The bytes of its own writeback that a Linux guest's commit waits for, on each front end (needs root)
+    Writeback,
     /// Drive bytes, space, memory, mounts and restarts with large volumes (16 GB of disk)
     Store(Options),
     /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 13 GB of disk)
@@ -97,6 +102,7 @@ impl Benchmark {
         let run = |name, options| runner::run(&scenario::path(name), &options);
         match self {
             Benchmark::Targets(options) => run("targets", options),
+            Benchmark::Published(options) => run("published", options),
             Benchmark::Shards(options) => run("shards", options),
             Benchmark::Scale(options) => run("scale", options),
             Benchmark::Frontends(options) => run("frontends", options),
@@ -116,6 +122,7 @@ impl Benchmark {
             Benchmark::Simulator => latency::simulator(),
             Benchmark::Backups => backups::run(),
             Benchmark::Shares => shares::run(),
+            Benchmark::Writeback => writeback::run(),
             Benchmark::Store(options) => run("store", options),
             Benchmark::Churn(options) => run("churn", options),
             Benchmark::Site { rows, points } => site::run(&rows, points),

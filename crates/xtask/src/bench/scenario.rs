@@ -74,6 +74,8 @@ pub enum Step {
     Zero(String),
     /// Takes snapshots of a volume. Before each, the volume and its twin get the same few writes.
     Snapshots { volume: String, twin: String, count: u64 },
+    /// Takes a snapshot of `v`, and deletes the previous one. Ceph takes this step too, as it does [`Step::Scatter`].
+    NextSnapshot,
     /// Clones `level0` to `level1` and so on up to this level, with a few writes to each clone.
     Clones(u64),
     /// Gives each node a second drive.
@@ -157,6 +159,8 @@ pub struct Row {
     /// Groups of systems, which run one after the other. The first system of a group is its baseline.
     pub systems: Vec<Vec<String>>,
     pub job: Job,
+    /// The steps before each turn of any system.
+    pub before: Vec<Step>,
     /// Overrides the scenario's number of rounds.
     pub rounds: Option<u64>,
     /// Whether each turn begins with a run that is discarded.

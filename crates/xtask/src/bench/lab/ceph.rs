@@ -5,6 +5,8 @@
 //! once beforehand so that the file system allocates nothing during a job. The scheduler is WPQ, because mClock
 //! would divide a capacity that the OSDs measure while they start on one shared disk.
 
+use super::meter::CpuTimes;
+use crate::bench::scenario::{Job, Step};
 use anyhow::{Context, Result};
 use e2e::fio::{Fio, Stats};
 use e2e::{Process, Run, prerequisites};
@@ -13,6 +15,7 @@ use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// The options of mmdebstrap. fio is included because it links Ceph's client library.
@@ -23,10 +26,12 @@ mount --bind . "$0/mnt"
 exec chroot "$0" env --chdir=/mnt "$@""#;
 /// The ID of the cluster. The OSDs' IDs differ from it in the last digit.
 const ID_PREFIX: &str = "7c1f0a52-3d5e-4b7a-9c60-2f4e8d1b6a9";
-/// The space on each drive for BlueStore's database and its log, and for the blocks of overwrites.
-const SPARE_MIB: u64 = 1536;
+/// The space on each drive for BlueStore's database and its log, and for the blocks of overwrites and a snapshot.
+const SPARE_MIB: u64 = 2048;
 /// Ceph's tools wait forever for a daemon that has failed.
 const TOOL_TIMEOUT_SECS: &str = "120";
+/// OSDs that together use less CPU time than this in a second have nothing to do.
+const IDLE_CPU_TIME_US: u64 = 100_000;
 
 const SETTINGS: &str = "\
 run dir = /mnt
@@ -64,6 +69,9 @@ pub struct Ceph {
     _watchdog: Process,
     dir: TempDir,
     root: PathBuf,
+    image_mib: u64,
+    /// The number of times that [`Step::NextSnapshot`] has run.
+    snapshots: u64,
 }
 
 /// Returns the root file system with Ceph, which the first call downloads.
@@ -92,7 +100,14 @@ impl Ceph {
         let mut watchdog = Command::new("sh");
         watchdog.args(["-c", r#"read -r line; sleep 1; rm -rf "$0""#]).arg(dir.path());
         let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).start_uncaptured()?;
-        let mut ceph = Ceph { daemons: Vec::new(), _watchdog: watchdog, dir, root: root_file_system()? };
+        let mut ceph = Ceph {
+            daemons: Vec::new(),
+            _watchdog: watchdog,
+            dir,
+            root: root_file_system()?,
+            image_mib,
+            snapshots: 0,
+        };
 
         let monitor = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         // Debian's default for this directory is a relative path.
@@ -117,6 +132,37 @@ impl Ceph {
         ceph.tool("ceph osd pool create rbd 32")?;
         ceph.tool(&format!("rbd create v --size {image_mib}M --image-feature layering"))?;
         Ok(ceph)
+    }
+
+    /// Carries out the steps that give the image the history of blockd's volume, and ignores the others.
+    pub fn apply(&mut self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            match step {
+                Step::NextSnapshot => self.next_snapshot()?,
+                Step::Scatter(percent) if self.snapshots > 0 => {
+                    let job = Job { percent: *percent, ..Job::new("randwrite", "4k", 32, 0) };
+                    self.fio(&job.fio_options_by_size(self.image_mib))?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn next_snapshot(&mut self) -> Result<()> {
+        if let Some(previous) = self.snapshots.checked_sub(1) {
+            self.tool(&format!("rbd snap rm v@turn{previous}"))?;
+            // Like blockd, Ceph may finish freeing the snapshot before the job begins. Only a manager would report that.
+            let cpu_time = || CpuTimes::now(&self.osd_pids(), &[]);
+            e2e::wait_until("Ceph to trim the snapshot", 300, || {
+                let before = cpu_time()?;
+                std::thread::sleep(Duration::from_secs(1));
+                Ok(cpu_time()?.since(before).measured < IDLE_CPU_TIME_US)
+            })?;
+        }
+        self.tool(&format!("rbd snap create v@turn{}", self.snapshots))?;
+        self.snapshots += 1;
+        Ok(())
     }
 
     /// Returns the process IDs of the OSDs.

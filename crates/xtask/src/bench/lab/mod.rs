@@ -103,7 +103,9 @@ impl<'a> Lab<'a> {
             Floor::install(subject.context("the floor needs a row that has a cluster and is not `fresh`")?)?;
         }
         if uses(Probe::Ceph) && self.ceph.is_none() {
-            self.ceph.insert(Ceph::start(self.subjects[&keys[0]].volume_mib)?).fio(FILL)?;
+            let ceph = self.ceph.insert(Ceph::start(self.subjects[&keys[0]].volume_mib)?);
+            ceph.fio(FILL)?;
+            ceph.apply(&self.scenario.clusters[&keys[0].0].setup)?;
         }
         if uses(Probe::Guest) && self.guest.is_none() {
             self.guest = Some(Guest::start(self.machine)?);
@@ -133,6 +135,11 @@ impl<'a> Lab<'a> {
         let fresh = key(row, system).filter(|_| row.fresh);
         if let Some(key) = &fresh {
             self.start(key)?;
+        }
+        match &mut self.ceph {
+            Some(ceph) if system.probe == Some(Probe::Ceph) => ceph.apply(&row.before)?,
+            _ if !row.before.is_empty() => apply(self, &row.before)?,
+            _ => {}
         }
         apply(self, &system.before)?;
         let sample = self.probe(row, system, &job)?;

@@ -30,6 +30,8 @@ pub struct Subject {
     /// The device that has replaced the raw file.
     pub raw_device: Option<LoopDevice>,
     sparse_zeroes: bool,
+    /// The number of times that [`Step::NextSnapshot`] has run.
+    snapshots: u64,
     /// One idle connection for each attached volume.
     guests: Vec<UnixStream>,
 }
@@ -53,6 +55,7 @@ impl Subject {
             busy: Vec::new(),
             raw_device: None,
             sparse_zeroes: layout.sparse_zeroes,
+            snapshots: 0,
             guests: Vec::new(),
         };
         subject.apply(&layout.setup)?;
@@ -88,6 +91,13 @@ impl Subject {
                     self.modify(twin, number)?;
                     cluster.ctl(&format!("snapshot create {volume}@s{number}"))?;
                 }
+            }
+            Step::NextSnapshot => {
+                cluster.ctl(&format!("snapshot create v@turn{}", self.snapshots))?;
+                if let Some(previous) = self.snapshots.checked_sub(1) {
+                    cluster.ctl(&format!("snapshot delete v@turn{previous} --yes"))?;
+                }
+                self.snapshots += 1;
             }
             Step::Clones(depth) => {
                 for level in 1..=*depth {
