@@ -330,6 +330,12 @@ impl Hub {
         self.exports.get(&export).is_some_and(below)
     }
 
+    /// Returns whether requests wait for the limits of an export's volume.
+    pub(super) fn is_throttled(&self, export: ExportId) -> bool {
+        let source = self.exports.get(&export).and_then(|entry| entry.limited);
+        source.is_some_and(|source| self.throttle.holds_requests(source.volume))
+    }
+
     /// Returns the name under which an export was opened.
     pub(super) fn name(&self, export: ExportId) -> Option<&str> {
         Some(&self.exports.get(&export)?.key.volume)

@@ -453,10 +453,14 @@ impl Device {
             self.descriptors_read = 0;
         }
 
+        // Requests that have left the ring must complete before their queue can stop. Behind a volume's limit, that would
+        // pause the guest for long.
+        let sorts_requests = self.is_backlogged && !cx.hub.is_throttled(export);
+
         for position in (self.first_slot..self.slots.len()).chain(0..self.first_slot) {
             let index = u8::try_from(position).expect("a queue's index has eight bits");
             // A queue that is stopping must not take further requests from its ring.
-            let mut looks_ahead = self.is_backlogged && self.slots[position].stopped.is_none();
+            let mut looks_ahead = sorts_requests && self.slots[position].stopped.is_none();
             while let Some(queue) = self.slots[position].source() {
                 self.yielded = self.descriptors_read >= DESCRIPTORS_PER_ITERATION;
                 let has_credit = cx.hub.has_credit(export);
