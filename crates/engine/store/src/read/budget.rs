@@ -18,7 +18,7 @@ const LIMIT_WHEN_SHARED: usize = 3 << 19;
 /// How long a small request counts as recent. A database that is nearly idle should not lose the protection.
 const SHARED_FOR: Span = Span::secs(1);
 /// A read that has waited for this long starts in any case. The wait must not make a slow drive seem dead.
-const WAIT_MAX: Span = Span(RESPONSE_TIMEOUT.0 / 8);
+pub(super) const WAIT_MAX: Span = Span(RESPONSE_TIMEOUT.0 / 8);
 
 /// Returns the cost of a read that returns `bytes`, and needs `ios` I/Os.
 pub(super) fn cost(bytes: usize, ios: usize) -> usize {

@@ -321,8 +321,8 @@ pub(crate) struct Reader {
     waiting: Map<u32, Vec<usize>>,
     codec: Codec,
     budget: Budget,
-    /// The jobs that have all their pages, and wait to be decompressed.
-    decoding: VecDeque<usize>,
+    /// The jobs that have all their pages, and wait to be decompressed, each with the time at which its wait began.
+    decoding: VecDeque<(usize, Time)>,
     /// The time of the latest iteration that has decompressed such jobs, and the frames that it may still do.
     iteration: (Time, usize),
     /// The frames that have been decompressed since the mount.
@@ -377,13 +377,17 @@ impl Reader {
     /// that is finished.
     pub fn advance(&mut self, cx: &mut Context, reporter: &mut BadBlockReporter) -> Option<ReadJob> {
         self.start_bulk_reads(cx);
-        let key = *self.decoding.front()?;
+        let (key, since) = *self.decoding.front()?;
 
         // All events of an iteration have the same time.
         if self.iteration.0 != cx.now {
             self.iteration = (cx.now, step_size(FRAMES_PER_ITERATION));
         }
-        self.iteration.1 -= self.decode(cx, key, self.iteration.1);
+
+        // If other work makes the iterations long, their limit alone could delay a read beyond its timeout.
+        let limit = if cx.now.since(since) < budget::WAIT_MAX { self.iteration.1 } else { usize::MAX };
+        let frames = self.decode(cx, key, limit);
+        self.iteration.1 = self.iteration.1.saturating_sub(frames);
         if self.jobs[key].has_frames_left() {
             return None;
         }
@@ -513,7 +517,7 @@ impl Reader {
             return None;
         }
         if job.has_frames_left() && job.count > BLOCKS_PER_EXTENT as usize {
-            self.decoding.push_back(key);
+            self.decoding.push_back((key, cx.now));
             return None;
         }
 
