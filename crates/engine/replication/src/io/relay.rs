@@ -31,6 +31,10 @@ const TIMEOUT: Span = Span::millis(100);
 /// How long the session sends all copies itself after staging has failed. A node closes a silent link within this time,
 /// and then refuses to forward at once.
 const PAUSE: Span = Span::secs(5);
+/// Forwarding is slow if it takes this much longer than four times the way to the first replica.
+const SLOW_MARGIN: Span = Span::millis(1);
+/// Staging pauses at this value of [`Relay::slowness`]. A hiccup cannot reach it, because a window has only 64 writes.
+const SLOWNESS_MAX: u32 = 256;
 /// Older data is not named in a record, because its holder could drop it before the record arrives.
 const USABLE_FOR: Span = Span(STAGING_LIFETIME.0 / 5);
 
@@ -60,6 +64,8 @@ struct InFlight {
     op: OpId,
     staged: Box<Staged>,
     unconfirmed: Vec<DriveIx>,
+    /// The time until the first confirmation.
+    first_delay: Option<Span>,
 }
 
 /// A write whose staging has ended, successfully or not.
@@ -74,6 +80,9 @@ pub(crate) struct Relay {
     bytes_in_flight: usize,
     window: DelayWindow,
     paused_until: Time,
+    /// Rises by two with each write that was forwarded slowly, and falls by one with each other. It therefore also rises
+    /// if only one direction of a link is slow.
+    slowness: u32,
     /// The number of writes that have been staged.
     count: usize,
 }
@@ -86,6 +95,7 @@ impl Default for Relay {
             bytes_in_flight: 0,
             window: DelayWindow::new(WINDOW),
             paused_until: Time::ZERO,
+            slowness: 0,
             count: 0,
         }
     }
@@ -141,7 +151,7 @@ impl Relay {
 
         self.bytes_in_flight += payload.len();
         let staged = Box::new(Staged { payload, checksums, token, since: cx.now, holders: Vec::new() });
-        self.in_flight.insert(token, InFlight { op, staged, unconfirmed: route });
+        self.in_flight.insert(token, InFlight { op, staged, unconfirmed: route, first_delay: None });
     }
 
     /// Records that `node` holds the data. Returns the write if it was the last node to confirm.
@@ -150,16 +160,30 @@ impl Relay {
         let position = write.unconfirmed.iter().position(|drive| cx.peers.node_of(*drive).id == node)?;
         let drive = write.unconfirmed.swap_remove(position);
         write.staged.holders.push((drive, cx.peers.node_of(drive).connection));
+        let delay = cx.now.since(write.staged.since);
+        let first_delay = *write.first_delay.get_or_insert(delay);
         if !write.unconfirmed.is_empty() {
             return None;
         }
 
         let InFlight { op, staged, .. } = self.in_flight.remove(&token)?;
         let bytes = staged.payload.len();
-        let sample = Sample { bytes, delay: cx.now.since(staged.since), in_flight: self.bytes_in_flight };
+        let sample = Sample { bytes, delay, in_flight: self.bytes_in_flight };
         self.window.on_sample(cx.now, QUEUE_TOLERANCE, sample);
         self.bytes_in_flight -= bytes;
+        self.judge_forwarding(cx.now, first_delay, delay);
         Some((op, staged))
+    }
+
+    /// Pauses staging if the links between the replicas are much slower than the session's own. The arguments are the times
+    /// until a write's first and last confirmation.
+    fn judge_forwarding(&mut self, now: Time, first: Span, last: Span) {
+        let is_slow = last.0 - first.0 > 4 * first.0 + SLOW_MARGIN.0;
+        self.slowness = if is_slow { self.slowness + 2 } else { self.slowness.saturating_sub(1) };
+        if self.slowness >= SLOWNESS_MAX {
+            self.slowness = 0;
+            self.paused_until = now + PAUSE;
+        }
     }
 
     pub fn awaits(&self, token: Token) -> bool {
@@ -185,5 +209,26 @@ impl Relay {
         let ended = Vec::from_iter(taken.map(|(_, write)| (write.op, write.staged)));
         self.bytes_in_flight -= ended.iter().map(|(_, staged)| staged.payload.len()).sum::<usize>();
         ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether staging pauses after writes whose first confirmation takes 1 ms, and whose last takes `millis`.
+    fn pauses_after(millis: impl Iterator<Item = u64>) -> bool {
+        let mut relay = Relay::default();
+        for last in millis {
+            relay.judge_forwarding(Time::ZERO, Span::millis(1), Span::millis(last));
+        }
+        relay.paused_until > Time::ZERO
+    }
+
+    #[test]
+    fn a_slow_link_between_replicas_pauses_staging_but_a_hiccup_does_not() {
+        assert!(pauses_after([40].into_iter().cycle().take(128)));
+        assert!(pauses_after([2, 40].into_iter().cycle().take(1000)));
+        assert!(!pauses_after((0..10_000).map(|write| if write % 1000 < 64 { 40 } else { 2 })));
     }
 }
