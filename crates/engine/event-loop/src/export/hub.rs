@@ -330,10 +330,10 @@ impl Hub {
         self.exports.get(&export).is_some_and(below)
     }
 
-    /// Returns whether requests wait for the limits of an export's volume.
-    pub(super) fn is_throttled(&self, export: ExportId) -> bool {
+    /// Returns whether an export's volume has limits.
+    pub(super) fn has_limits(&self, export: ExportId) -> bool {
         let source = self.exports.get(&export).and_then(|entry| entry.limited);
-        source.is_some_and(|source| self.throttle.holds_requests(source.volume))
+        source.is_some_and(|source| self.throttle.limits(source.volume).is_limited())
     }
 
     /// Returns the name under which an export was opened.

@@ -174,11 +174,6 @@ impl<T> Throttle<T> {
         self.volumes.get(&id).map_or_else(Limits::default, |volume| volume.limits)
     }
 
-    /// Returns whether requests of a volume wait for its limits.
-    pub fn holds_requests(&self, id: VolumeId) -> bool {
-        self.volumes.get(&id).is_some_and(|volume| volume.next_queue().is_some())
-    }
-
     /// Returns `request` if it may start now, and holds it otherwise. `bytes` is its [`cost`].
     pub fn admit(&mut self, now: Time, source: Source, bytes: u32, request: T) -> Option<T> {
         let Some(volume) = self.volumes.get_mut(&source.volume) else { return Some(request) };

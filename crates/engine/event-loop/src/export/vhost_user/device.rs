@@ -455,7 +455,7 @@ impl Device {
 
         // Requests that have left the ring must complete before their queue can stop. Behind a volume's limit, that would
         // pause the guest for long.
-        let sorts_requests = self.is_backlogged && !cx.hub.is_throttled(export);
+        let sorts_requests = self.is_backlogged && !cx.hub.has_limits(export);
 
         for position in (self.first_slot..self.slots.len()).chain(0..self.first_slot) {
             let index = u8::try_from(position).expect("a queue's index has eight bits");
