@@ -31,7 +31,7 @@ pub(crate) fn unlimited_disks<'a>(config: &'a str, storages: &BTreeSet<&str>) ->
     // Snapshots and pending changes follow in sections.
     let settings =
         || config.lines().take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once(": "));
-    let shares_controller = settings().any(|setting| setting == ("scsihw", "virtio-scsi-pci"));
+    let shares_controller = !settings().any(|setting| setting == ("scsihw", "virtio-scsi-single"));
 
     let is_unlimited = |(key, value): &(&str, &str)| {
         let bus = key.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -56,6 +56,7 @@ mod tests {
     fn virtio_disks_and_shared_controllers_are_found() {
         let storages = nbd_storages(STORAGES);
         assert_eq!(unlimited_disks(&format!("scsihw: virtio-scsi-single\n{DISKS}"), &storages), ["virtio0"]);
+        assert_eq!(unlimited_disks(DISKS, &storages), ["scsi0", "virtio0"]);
         assert_eq!(
             unlimited_disks(&format!("scsihw: virtio-scsi-pci\n{DISKS}"), &storages),
             ["scsi0", "virtio0"]
