@@ -16,7 +16,7 @@
 //! A large volume is still spread over the cluster.
 
 use crate::core::placement::new_chunks::Plan;
-use crate::core::placement::planner::slices::Slice;
+use crate::core::placement::planner::slices::{Slice, in_default_chunks};
 use proto::{BranchId, DriveId, NodeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -248,7 +248,7 @@ impl Placer {
             }
         }
 
-        let groups = self.groups(&sets, chunks);
+        let groups = self.groups(&sets, in_default_chunks(chunks, chunk_bytes));
         let run = self.run(chunk_bytes);
         Ok(self.fill_groups(&groups, chunks as usize, run))
     }
@@ -308,7 +308,7 @@ impl Placer {
         like: &[(Vec<DriveId>, u32)],
     ) -> Result<Plan, TooFewNodes> {
         let mut plan = Plan::default();
-        let colocated = self.follow_parent(&mut plan.groups, copies, chunks as usize, prefer, like);
+        let colocated = self.follow_parent(&mut plan.groups, copies, chunks, chunk_bytes, prefer, like);
 
         // The other chunks are placed like those of a new volume, and their groups are numbered after the
         // parent's.
@@ -334,10 +334,14 @@ impl Placer {
         &self,
         groups: &mut Vec<Vec<DriveId>>,
         copies: u8,
-        chunks: usize,
+        chunks: u32,
+        chunk_bytes: u64,
         prefer: Option<NodeId>,
         like: &[(Vec<DriveId>, u32)],
     ) -> Vec<Option<u16>> {
+        let replicas = in_default_chunks(chunks, chunk_bytes);
+        let chunks = chunks as usize;
+
         // Reserve half of the group numbers for chunks that are placed independently.
         let groups_max = usize::from(u16::MAX / 2);
         let locations: BTreeMap<DriveId, NodeId> =
@@ -349,7 +353,7 @@ impl Placer {
 
         // The new branch shares its parent's drives, but its own session may run on another shard.
         let home = |(index, candidate): (usize, &Candidate)| {
-            (candidate.drive, self.candidates[self.home_of(index, chunks as u64)].drive)
+            (candidate.drive, self.candidates[self.home_of(index, replicas)].drive)
         };
         let homes = BTreeMap::from_iter(self.candidates.iter().enumerate().map(home));
 
@@ -379,9 +383,10 @@ impl Placer {
 
     /// Expands copysets into groups of drives. Group `k` takes drive `k` of each node, which keeps the number
     /// of drive combinations small too.
-    /// A drive whose home slice could take all `chunks` takes part only with that.
-    fn groups(&self, sets: &[Vec<NodeId>], chunks: u32) -> Vec<Vec<usize>> {
-        let is_used = |index: &usize| self.home_of(*index, chunks.into()) == *index;
+    ///
+    /// A drive whose home slice could take all the `replicas` takes part only with that.
+    fn groups(&self, sets: &[Vec<NodeId>], replicas: u64) -> Vec<Vec<usize>> {
+        let is_used = |index: &usize| self.home_of(*index, replicas) == *index;
         let drives_of = |node| Vec::from_iter(self.nodes[node].iter().copied().filter(is_used));
         let mut groups = Vec::new();
         for set in sets {
@@ -684,6 +689,7 @@ mod tests {
             let home = u64::from(proto::ShardId::index_of(branch, 4));
             assert_eq!(slices_used(&sliced(branch).plan(3, 100, 1 << 28, None).unwrap()), [home].into());
             assert_eq!(slices_used(&sliced(branch).plan(3, 101, 1 << 28, None).unwrap()).len(), 4);
+            assert_eq!(slices_used(&sliced(branch).plan(3, 26, 1 << 30, None).unwrap()).len(), 4);
 
             let parent = [(vec![DriveId(0x100), DriveId(0x201), DriveId(0x302)], 10)];
             let clone = sliced(branch).plan_like(3, 10, 1 << 28, None, &parent).unwrap();

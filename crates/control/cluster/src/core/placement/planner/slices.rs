@@ -30,6 +30,11 @@ impl Slice {
     }
 }
 
+/// Returns as how many replicas `chunks` count against [`Slice::replicas_max`], which assumes the default size.
+pub(crate) fn in_default_chunks(chunks: u32, chunk_bytes: u64) -> u64 {
+    u64::from(chunks) * (chunk_bytes >> CHUNK_SHIFT_DEFAULT).max(1)
+}
+
 impl Core {
     /// Describes the drive, unless it is not sliced.
     pub(crate) fn slice(&self, state: &MetaState, drive: DriveId) -> Option<Slice> {
