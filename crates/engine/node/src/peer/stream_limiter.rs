@@ -121,6 +121,6 @@ impl StreamLimiter {
             window.on_sample(now, QUEUE_TOLERANCE, Sample { bytes, delay, in_flight: in_flight + bytes });
         }
         let headroom = if session.is_next_write_urgent() { SMALL_HEADROOM } else { 0 };
-        in_flight < window.size() + headroom
+        session.is_next_write_staged() || in_flight < window.size() + headroom
     }
 }

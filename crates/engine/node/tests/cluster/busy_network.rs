@@ -359,7 +359,7 @@ fn small_write_does_not_overtake_a_bulk_write_that_it_overlaps() {
 }
 
 #[test]
-fn flood_of_small_writes_leaves_half_of_the_link_to_the_bulk_writes_of_its_volume() {
+fn flood_of_small_writes_leaves_the_bulk_writes_of_its_volume_the_part_of_their_lane() {
     let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
     let mut guests = [Guest::writer(0, 16 << 10, 256)];
     run(&mut cluster, &mut guests, Span::secs(1));
@@ -367,7 +367,8 @@ fn flood_of_small_writes_leaves_half_of_the_link_to_the_bulk_writes_of_its_volum
     let data = vec![1; 4 * MIB as usize];
     let bulk = cluster.submit_write(1, 0, 8 << 20, &data);
     assert!(run_until(&mut cluster, &mut guests, Span::secs(3), |cluster| cluster.result(0, bulk).is_some()));
-    assert!((3..6).contains(&(guests[0].bytes >> 20)), "{} bytes beside 4 MiB", guests[0].bytes);
+    // Some of the small writes are sequential and some are not, so they fill up to two lanes.
+    assert!((3..9).contains(&(guests[0].bytes >> 20)), "{} bytes beside 4 MiB", guests[0].bytes);
 }
 
 #[test]
@@ -409,15 +410,18 @@ fn fair_sharing_shortens_the_wait_of_small_writes_beside_a_stream() {
     };
     let without = longest(0);
     let with = longest(64 << 10);
-    // The three links have their smallest windows, which take 6.3 ms.
-    assert!(without < Span::millis(7), "{without:?} without fair sharing");
-    assert!(with.0 * 3 < without.0 * 2, "{with:?} with fair sharing, {without:?} without");
+    // The smallest window of staged data takes 4.2 ms, and it grows until the data waits for 2 ms more.
+    assert!(without < Span::millis(9), "{without:?} without fair sharing");
+    assert!(
+        with < Span::micros(4500) && with.0 * 3 < without.0 * 2,
+        "{with:?} with fair sharing, {without:?} without"
+    );
 }
 
 #[test]
 fn stream_is_restricted_only_while_small_requests_reach_one_of_its_nodes() {
-    // The links alone let more than this be in flight.
-    const LIMIT: usize = 256 << 10;
+    // The window of staged data alone lets more than this be in flight.
+    const LIMIT: usize = 512 << 10;
     for (others, shares_a_node) in [([4, 5, 6], true), ([5, 6, 7], false)] {
         let (mut cluster, mut guests) = with_stream(64 << 10, 7, others);
         let branch = cluster.seen.opened[&ExportId(0)].branch;

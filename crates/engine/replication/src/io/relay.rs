@@ -26,7 +26,8 @@ const WINDOW: std::ops::RangeInclusive<usize> = 512 << 10..=4 << 20;
 /// The time for which data may wait in the queues of all those links together. Each link keeps a queue of its own for
 /// other writes. With less than their sum, the window would stay at its minimum while all hosts write.
 const QUEUE_TOLERANCE: Span = Span::millis(2);
-/// The longest wait for the confirmations. A guest notices no more than this if a link between replicas fails silently.
+/// The longest wait for the confirmations of the oldest write, from when it has become the oldest. A slow link therefore
+/// stays within it. A guest notices no more than this if a link between replicas fails silently.
 const TIMEOUT: Span = Span::millis(100);
 /// How long the session sends all copies itself after staging has failed. A node closes a silent link within this time,
 /// and then refuses to forward at once.
@@ -45,7 +46,8 @@ pub(crate) struct Staged {
     pub checksums: [Checksum; BLOCKS_PER_EXTENT as usize],
     /// The name of the data on its holders.
     token: Token,
-    since: Time,
+    /// When the data was sent.
+    pub since: Time,
     /// The drives whose nodes have confirmed, each with the connection of that time. There may be none.
     holders: Vec<(DriveIx, Option<ConnectionNumber>)>,
 }
@@ -78,6 +80,8 @@ pub(crate) struct Relay {
     pub backlog_min: Option<usize>,
     in_flight: BTreeMap<Token, InFlight>,
     bytes_in_flight: usize,
+    /// When the oldest write in flight was last confirmed.
+    advanced_at: Time,
     window: DelayWindow,
     paused_until: Time,
     /// Rises by two with each write that was forwarded slowly, and falls by one with each other. It therefore also rises
@@ -93,6 +97,7 @@ impl Default for Relay {
             backlog_min: None,
             in_flight: BTreeMap::new(),
             bytes_in_flight: 0,
+            advanced_at: Time::ZERO,
             window: DelayWindow::new(WINDOW),
             paused_until: Time::ZERO,
             slowness: 0,
@@ -123,6 +128,10 @@ impl Relay {
         has_distinct_nodes
             && remote_drives(cx, chunk).count() >= 2
             && remote_drives(cx, chunk).all(|drive| cx.peers.is_reachable(drive))
+    }
+
+    pub fn bytes_in_flight(&self) -> usize {
+        self.bytes_in_flight
     }
 
     pub fn has_room(&self) -> bool {
@@ -166,6 +175,9 @@ impl Relay {
             return None;
         }
 
+        if self.in_flight.keys().next() == Some(&token) {
+            self.advanced_at = cx.now;
+        }
         let InFlight { op, staged, .. } = self.in_flight.remove(&token)?;
         let bytes = staged.payload.len();
         let sample = Sample { bytes, delay, in_flight: self.bytes_in_flight };
@@ -192,7 +204,10 @@ impl Relay {
 
     /// Returns when the caller must [give up](Self::give_up).
     pub fn deadline(&self) -> Time {
-        self.in_flight.values().next().map_or(Time::NEVER, |oldest| oldest.staged.since + TIMEOUT)
+        self.in_flight
+            .values()
+            .next()
+            .map_or(Time::NEVER, |oldest| oldest.staged.since.max(self.advanced_at) + TIMEOUT)
     }
 
     /// Stops waiting for any confirmation, and returns the writes that were in flight.

@@ -104,6 +104,8 @@ pub(crate) struct Write {
     /// The refusing replicas that were sent the write again and have not responded. They may have it by now.
     retried: SlotSet,
     pub sent_at: Time,
+    /// When the data left, which is earlier if it was staged.
+    data_sent_at: Time,
     pub record: Record,
     payload: Option<Payload>,
 }
@@ -328,6 +330,7 @@ impl WriteWindow {
             refused: SlotSet::EMPTY,
             retried: SlotSet::EMPTY,
             sent_at: cx.now,
+            data_sent_at: staged.as_ref().map_or(cx.now, |staged| staged.since),
             record,
             payload,
         };
@@ -413,7 +416,7 @@ impl WriteWindow {
         // The guest does not wait for a resync target that is still copying. The write stays live until that
         // target has it too, because the promotion must know which writes the target lacks.
         let bytes = write.bytes();
-        let latency = cx.now.since(write.sent_at);
+        let latency = cx.now.since(write.data_sent_at);
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
         if retired {
             write.live = false;

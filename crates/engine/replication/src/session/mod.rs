@@ -291,6 +291,11 @@ impl Session {
         self.cx.shared_until = time;
     }
 
+    /// Whether the data of the next unsent write has been staged, so that only its record is left to send.
+    pub fn is_next_write_staged(&self) -> bool {
+        matches!(self.backlog.first(), Some((Lane::Staged, _)))
+    }
+
     /// Whether a program probably waits for the next unsent write.
     pub fn is_next_write_urgent(&self) -> bool {
         matches!(self.backlog.first(), Some((Lane::Guest(class), _)) if class.is_urgent())
@@ -309,9 +314,9 @@ impl Session {
         self.window.take_finished_extents()
     }
 
-    /// The bytes of the writes that were sent, and that a required replica has yet to acknowledge.
+    /// The bytes of the writes that were sent or staged, and that a required replica has yet to acknowledge.
     pub fn unfinished_write_bytes(&self) -> usize {
-        self.window.unfinished_bytes()
+        self.window.unfinished_bytes() + self.relay.bytes_in_flight()
     }
 
     /// Whether a drive's `FlushBegun` and `FlushDone` can matter. They need not be delivered otherwise: a
