@@ -166,8 +166,8 @@ pub enum WatchUpdate {
     HistoryLimit {
         /// The bytes for all drives together, or `None` for the default, which follows the host's memory.
         bytes: Option<u64>,
-        /// The capacity of each slice in bytes, to which its share is proportional. Slices that are not mounted are
-        /// included, so that a share does not change during a restart.
+        /// The capacity of each drive in bytes, to which its part is proportional. Its slices divide that by demand. Slices
+        /// that are not mounted are included, so that a part does not change during a restart.
         capacities: Vec<(DriveId, u64)>,
     },
     /// Orders a drive to read back replicas. metad repeats each order until [`MetaRequest::ReadBack`] has its result.

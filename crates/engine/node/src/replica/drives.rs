@@ -78,14 +78,25 @@ impl std::ops::IndexMut<DriveIndex> for Drives {
     }
 }
 
-/// Divides `bytes` among drives in proportion to their `capacities`.
-fn divide(bytes: u64, capacities: &[(DriveId, u64)]) -> BTreeMap<DriveId, u64> {
-    let total: u128 = capacities.iter().map(|(_, capacity)| u128::from(*capacity)).sum();
-    let portion = |&(id, capacity): &(DriveId, u64)| {
-        let portion = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
+/// Divides `bytes` among drives in proportion to their `weights`.
+fn divide(bytes: u64, weights: &[(DriveId, u64)]) -> BTreeMap<DriveId, u64> {
+    let total: u128 = weights.iter().map(|(_, weight)| u128::from(*weight)).sum();
+    let portion = |&(id, weight): &(DriveId, u64)| {
+        let portion = (u128::from(bytes) * u128::from(weight)).checked_div(total)?;
         Some((id, u64::try_from(portion).ok()?))
     };
-    capacities.iter().filter_map(portion).collect()
+    weights.iter().filter_map(portion).collect()
+}
+
+/// Gives each slice the average of the `weights` of its drive's slices.
+fn even_out(weights: &[(DriveId, u64)]) -> Vec<(DriveId, u64)> {
+    let whole = |slice: DriveId| slice.whole(|whole| weights.iter().any(|(id, _)| *id == whole));
+    let average = |id: DriveId| {
+        let siblings = weights.iter().filter(|(other, _)| whole(*other) == whole(id));
+        let count = siblings.clone().count() as u64;
+        siblings.map(|(_, weight)| weight / count).sum()
+    };
+    weights.iter().map(|&(id, _)| (id, average(id))).collect()
 }
 
 impl Drives {
@@ -419,17 +430,13 @@ impl Drives {
         }
     }
 
-    /// Divides `bytes` of history memory, or else the default, in proportion to the `capacities` of the host's drives.
-    /// That memory indexes the small writes that follow snapshots. The checksum cache is divided in the same way.
-    pub fn set_history_limit(
-        &mut self,
-        bytes: Option<u64>,
-        capacities: &[(DriveId, u64)],
-        outbox: &mut Outbox,
-    ) {
+    /// Divides `bytes` of history memory, or else the default, in proportion to the `weights` of the host's drives.
+    /// That memory indexes the small writes that follow snapshots. The checksum cache is divided among the drives in the
+    /// same way, but evenly among their slices.
+    pub fn set_history_limit(&mut self, bytes: Option<u64>, weights: &[(DriveId, u64)], outbox: &mut Outbox) {
         let default = (self.host_memory / HISTORY_MEMORY_DIVISOR).max(HISTORY_BYTES_DEFAULT);
-        self.history_limits = divide(bytes.unwrap_or(default), capacities);
-        self.checksum_caches = divide(self.host_memory / CHECKSUM_CACHE_DIVISOR, capacities);
+        self.history_limits = divide(bytes.unwrap_or(default), weights);
+        self.checksum_caches = divide(self.host_memory / CHECKSUM_CACHE_DIVISOR, &even_out(weights));
         self.limit_checksum_caches(outbox);
 
         for drive in self.all_mounted() {

@@ -106,6 +106,34 @@ impl Core {
         (status.serving && status.history.limit > 0 && !state.drive_down(id)).then_some(&status.history)
     }
 
+    /// Returns the number to which a drive's part of its host's history memory is proportional.
+    ///
+    /// That is its capacity. But a volume stays on one slice, so the slices of a drive divide their sum by demand. The
+    /// result is `None` while one of them has yet to report.
+    pub(crate) fn history_weight(&self, state: &MetaState, id: DriveId) -> Option<u64> {
+        /// The demands are rounded to this many steps, so that the weights rarely change.
+        const STEPS: u64 = 32;
+        /// The steps that a slice has without any demand. They last until the next heartbeat has reported one.
+        const STEPS_MIN: u64 = 2;
+
+        let slices = Vec::from_iter(state.slices_of(id));
+        let capacity = total(slices.iter().map(|slice| state.drives()[slice].capacity));
+        if slices.len() == 1 {
+            return Some(capacity);
+        }
+
+        let node = state.drives()[&id].node;
+        let demand_of = |slice: DriveId| match self.liveness.drive(node, slice) {
+            Some(status) if status.serving => Some(status.history.bytes),
+            _ if state.drive_down(slice) => Some(0),
+            _ => None,
+        };
+        let demands: Vec<u64> = slices.iter().copied().map(demand_of).collect::<Option<_>>()?;
+        let step = total(demands.iter().copied()).div_ceil(STEPS).max(1);
+        let steps = |demand: u64| STEPS_MIN + demand.div_ceil(step);
+        Some(capacity / total(demands.into_iter().map(steps)) * steps(demand_of(id)?))
+    }
+
     /// Describes the history memory of these slices together.
     pub(crate) fn history_memory_view(
         &self,

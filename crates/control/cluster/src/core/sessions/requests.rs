@@ -90,6 +90,7 @@ impl Core {
         let heartbeat =
             LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir, flush_latencies };
         self.liveness.record_heartbeat(node, heartbeat);
+        self.send_history_limit(state, node);
 
         match removed {
             // This makes the node close the drive.

@@ -528,17 +528,30 @@ impl Core {
 
     /// Sends the limit on the memory that drives may use for snapshots, to each node for which it has changed.
     fn send_history_limits(&mut self, state: &MetaState) {
-        let mut all: BTreeMap<NodeId, Vec<(DriveId, u64)>> = BTreeMap::new();
-        for (drive, row) in state.drives() {
-            all.entry(row.node).or_default().push((*drive, row.capacity));
+        let nodes = BTreeSet::from_iter(state.drives().values().map(|row| row.node));
+        self.watch.history_limits.retain(|node, _| nodes.contains(node));
+        for node in nodes {
+            self.send_history_limit(state, node);
         }
-        self.watch.history_limits.retain(|node, _| all.contains_key(node));
-        for (node, capacities) in all {
-            let update = WatchUpdate::HistoryLimit { bytes: state.settings().history_memory, capacities };
-            if self.watch.history_limits.get(&node) != Some(&update) {
-                self.watch.history_limits.insert(node, update.clone());
-                self.notify(node, update);
-            }
+    }
+
+    /// Sends a node that limit and the weights of its drives, if they have changed.
+    pub(super) fn send_history_limit(&mut self, state: &MetaState, node: NodeId) {
+        let mut weights = Vec::new();
+        for (&drive, _) in state.drives().iter().filter(|(_, row)| row.node == node) {
+            // A guess could lower the limit of a slice below what it uses. The node keeps its limits meanwhile.
+            let Some(weight) = self.history_weight(state, drive) else { return };
+            weights.push((drive, weight));
+        }
+        if weights.is_empty() {
+            return;
+        }
+
+        let update =
+            WatchUpdate::HistoryLimit { bytes: state.settings().history_memory, capacities: weights };
+        if self.watch.history_limits.get(&node) != Some(&update) {
+            self.watch.history_limits.insert(node, update.clone());
+            self.notify(node, update);
         }
     }
 

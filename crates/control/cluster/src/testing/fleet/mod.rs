@@ -169,6 +169,8 @@ pub struct Fleet {
     pub measures: Vec<(NodeId, MeasureRequest)>,
     /// The history memory that the drives of each node report.
     pub history: BTreeMap<NodeId, proto::control::HistoryMemory>,
+    /// The bytes of history memory that single drives report instead.
+    pub history_bytes: BTreeMap<DriveId, u64>,
     /// The offset at which every shrink job finds data beyond the new end, if any.
     pub written: Option<u64>,
     /// The most work that one command, or one event of the service, has taken.

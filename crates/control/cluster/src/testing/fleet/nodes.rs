@@ -398,6 +398,9 @@ impl Fleet {
         let rebuild_cost = node.rebuild_cost;
         let process = ProcessNumber(node.process);
         for status in drives.iter_mut() {
+            if let Some(bytes) = self.history_bytes.get(&status.drive) {
+                status.history.bytes = *bytes;
+            }
             if let Some(usage) = self.usage_of(status.drive) {
                 (status.used, status.largest) =
                     self.node_mut(id.0).usage.insert(status.drive, usage).unwrap_or_default();

@@ -6,7 +6,8 @@ use crate::testing::done;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{balance_request, drain_drive_request, media_request, pool_request};
 use crate::{AdminRefusal, Request};
-use proto::{DriveId, Span};
+use proto::control::WatchUpdate;
+use proto::{DriveId, NodeId, Span};
 use schema::v1::JobState;
 use schema::{rpc, v1};
 
@@ -98,4 +99,27 @@ fn replicas_move_between_slices_only_when_one_fills_up() {
     };
     assert_eq!(balance_at(5), [6, 0]);
     assert_eq!(balance_at(12), [3, 3]);
+}
+
+#[test]
+fn slices_divide_the_history_memory_of_their_drive_by_demand() {
+    let mut fleet = fleet(4);
+    let percentages = |fleet: &Fleet| {
+        let Some(WatchUpdate::HistoryLimit { capacities: weights, .. }) =
+            &fleet.nodes[&NodeId(1)].history_limit
+        else {
+            panic!("the node has received no limit")
+        };
+        let slices = weights.iter().filter(|(id, _)| *id != drive(1)).map(|(_, weight)| *weight);
+        Vec::from_iter(slices.clone().map(|weight| weight * 100 / slices.clone().sum::<u64>()))
+    };
+    assert_eq!(percentages(&fleet), [25; 4]);
+
+    fleet.history_bytes.insert(SLICED.slice(2), 64 << 20);
+    fleet.run(Span::secs(2));
+    assert_eq!(percentages(&fleet), [5, 5, 85, 5]);
+
+    fleet.history_bytes.insert(SLICED.slice(0), 64 << 20);
+    fleet.run(Span::secs(2));
+    assert_eq!(percentages(&fleet), [45, 5, 45, 5]);
 }
