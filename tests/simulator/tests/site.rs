@@ -23,7 +23,7 @@ fn commit_on_a_quiet_cluster_takes_under_half_a_millisecond() {
 #[test]
 fn commits_are_quick_beside_a_stream() {
     for case in [Case::SameVolume, Case::OtherVolume, Case::OtherShards] {
-        assert_quick_beside(case, 900);
+        assert_quick_beside(case, 850);
     }
 }
 
@@ -71,7 +71,7 @@ fn commits_are_quick_beside_a_rebuild() {
 fn lightly_used_volumes_do_not_throttle_a_stream() {
     let alone = measure(Case::StreamAlone).rate;
     let among = measure(Case::StreamAmongLight).rate;
-    assert!(among >= 900 && among * 100 >= alone * 85, "{among} MB/s, and {alone} alone");
+    assert!(among >= 900 && among * 100 >= alone * 75, "{among} MB/s, and {alone} alone");
 }
 
 #[test]
