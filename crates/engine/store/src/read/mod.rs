@@ -48,8 +48,8 @@ use std::ops::Range;
 /// Maximum extents in one `Verify` request.
 const MAX_VERIFY_EXTENTS: u32 = 256;
 
-/// The frames of bulk reads that one iteration of the event loop decompresses. That takes about 0.3 ms.
-const FRAMES_PER_ITERATION: usize = 64;
+/// The frames of bulk reads that one iteration of the event loop decompresses. That takes 0.1 to 0.2 ms.
+const FRAMES_PER_ITERATION: usize = 20;
 
 /// Linux's number for an I/O error.
 pub(crate) const EIO: i32 = 5;
