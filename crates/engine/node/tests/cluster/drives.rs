@@ -420,6 +420,25 @@ fn map_limit_reaches_a_mounted_store_and_a_store_that_is_mounted_later() {
 }
 
 #[test]
+fn the_checksum_cache_follows_the_memory_of_the_host_until_the_block_map_is_set() {
+    let (mut cluster, _) = with_volume(1);
+    let has_limit = |bytes| {
+        move |cluster: &Cluster| {
+            cluster.node(3).drive_views().iter().any(|view| view.map.checksum_cache_limit_bytes == bytes)
+        }
+    };
+    cluster.wait_for(Span::secs(3), has_limit(64 << 20));
+
+    cluster.kill(3);
+    cluster.host_memory = 64 << 30;
+    cluster.start(3);
+    cluster.wait_for(Span::secs(10), has_limit(1 << 30));
+
+    cluster.metad.set(Setting::BlockMap(8 << 20));
+    cluster.wait_for(Span::secs(3), has_limit(1 << 20));
+}
+
+#[test]
 fn the_drives_of_a_host_share_its_history_memory_by_their_capacities() {
     let (mut cluster, _) = with_volume(1);
     let has_limit = |bytes| {

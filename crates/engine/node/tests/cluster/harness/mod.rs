@@ -92,6 +92,8 @@ pub struct Cluster {
     rng: Xoshiro256PlusPlus,
     /// The delay between the start of a process and the addition of its drives.
     pub drive_delay: Span,
+    /// The bytes of memory of each host whose process starts from now on.
+    pub host_memory: u64,
     /// The delay of metad's responses.
     pub metad_delay: Span,
     /// The (sender, receiver) pairs between which the network drops everything.
@@ -165,6 +167,7 @@ impl Cluster {
             counter: 0,
             rng: Xoshiro256PlusPlus::seed_from_u64(7),
             drive_delay: Span(0),
+            host_memory: 0,
             metad_delay: METAD_LATENCY,
             partitions: BTreeSet::new(),
             bandwidth: None,
@@ -238,6 +241,7 @@ impl Cluster {
     pub fn start(&mut self, number: u32) {
         let now = self.now;
         let node = NodeId(number);
+        let host_memory = self.host_memory;
         let host = self.host(number);
         assert!(host.node.is_none());
         host.process.0 += 1;
@@ -256,7 +260,7 @@ impl Cluster {
                 boot_id,
                 seed,
                 new_cipher,
-                host_memory: 0,
+                host_memory,
             },
             now,
         ));
