@@ -8,6 +8,7 @@ use crate::context::Context;
 use anyhow::{Context as _, Result};
 use kernel_devices::record::{Device, Method};
 use std::process::Command;
+use std::thread::JoinHandle;
 
 /// One kernel interface. A method may block while blockd is away, until `Connector::abort` and `Blockd::close`.
 pub trait Driver {
@@ -39,6 +40,36 @@ pub fn load(method: Method) -> Result<Box<dyn Driver>> {
         Method::Ublk => Box::new(ublk::Ublk::open()?),
         Method::Nbd => Box::new(nbd::KernelNbd::open()?),
         Method::Fuse => Box::new(fuse::FuseLoop::default()),
+    })
+}
+
+/// Turns off the kernel's writeback throttling for a new device, without waiting for the change.
+///
+/// The throttle can hold a commit until all the writeback in flight has completed. blockd would let that commit overtake.
+pub fn disable_writeback_throttling(device: Device) {
+    // A loop device would keep the setting for its next user.
+    if device.method != Method::Fuse {
+        // A kernel without the throttle lacks the attribute.
+        let on_error = |error| tracing::debug!(%error, "writeback throttling is unchanged");
+        set_queue_attribute(device, "wbt_lat_usec", "0".into(), on_error);
+    }
+}
+
+/// Changes an attribute of a device's queue on a new thread.
+///
+/// The kernel first waits for the requests in flight, and those may need the mapper to reconnect them.
+fn set_queue_attribute(
+    device: Device,
+    name: &'static str,
+    value: String,
+    on_error: fn(std::io::Error),
+) -> JoinHandle<()> {
+    std::thread::spawn(move || {
+        // SIGKILL does not end the wait. If this thread shared the mapper's descriptors, it would then hold the
+        // mapper's lock and socket against the successor that must complete the requests.
+        // SAFETY: other threads keep their descriptors, and this one uses no earlier one but standard error.
+        unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        std::fs::write(device.sysfs().join("queue").join(name), value).unwrap_or_else(on_error);
     })
 }
 

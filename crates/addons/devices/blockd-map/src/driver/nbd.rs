@@ -7,7 +7,7 @@
 //! mapper therefore offers its latest socket at every check. That socket is either the one in use, or a standby for
 //! one that an earlier mapper provided.
 
-use super::{Driver, with_module};
+use super::{Driver, set_queue_attribute, with_module};
 use crate::context::Context;
 use crate::links;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -109,20 +109,14 @@ impl KernelNbd {
     }
 
     /// Returns false if the kernel is still waiting for the requests in flight, as it does for any change to the queue.
-    /// Those requests may need a new socket, so another thread does the waiting.
     fn set_resend_timer(&mut self, device: Device, timer: Duration) -> bool {
-        let write = move || {
-            // SIGKILL does not end the wait. If this thread shared the mapper's descriptors, it would then hold the
-            // mapper's lock and socket against the successor that must complete the requests.
-            // SAFETY: other threads keep their descriptors, and this one uses no earlier one but standard error.
-            unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
-            let millis = timer.as_millis().to_string();
-            if let Err(error) = std::fs::write(device.sysfs().join("queue/io_timeout"), millis) {
-                tracing::warn!(%error, "requests will pause for 30 seconds when blockd restarts");
-            }
+        let start = || {
+            let on_error =
+                |error| tracing::warn!(%error, "requests will pause for 30 seconds when blockd restarts");
+            set_queue_attribute(device, "io_timeout", timer.as_millis().to_string(), on_error)
         };
         let waiting = self.setting_timer.take().filter(|thread| !thread.is_finished());
-        let thread = self.setting_timer.insert(waiting.unwrap_or_else(|| std::thread::spawn(write)));
+        let thread = self.setting_timer.insert(waiting.unwrap_or_else(start));
         wait_until(DRAIN_TIMEOUT, || thread.is_finished())
     }
 
