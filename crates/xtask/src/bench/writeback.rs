@@ -43,6 +43,13 @@ struct Figures {
     mib_per_sec: f64,
 }
 
+/// Linux's writeback throttling. It holds a commit inside the guest, where blockd cannot let it overtake.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Throttling {
+    On,
+    Off,
+}
+
 pub fn run() -> Result<()> {
     let host = Host::optimized()?;
     let machine = Machine::new(Init::Shell)?.memory_mib(3072);
@@ -66,7 +73,9 @@ pub fn run() -> Result<()> {
     let reference = show("QEMU's NBD client", over_nbd(&machine, &cluster, "", "")?);
     let limits = over_nbd(&machine, &cluster, ",cmd_per_lun=16", ",max_io_size=262144")?;
     let mut all = vec![show("The same with the limits for Proxmox VE", limits)];
-    all.push(show("vhost-user-blk", over_vhost_user(&machine, &cluster)?));
+    show("vhost-user-blk", over_vhost_user(&machine, &cluster, Throttling::On)?);
+    let unthrottled = over_vhost_user(&machine, &cluster, Throttling::Off)?;
+    all.push(show("The same without the guest's writeback throttling", unthrottled));
     let slowest = all.iter().map(|figures| figures.mib_per_sec).fold(f64::INFINITY, f64::min);
     cluster.destroy()?;
 
@@ -107,12 +116,16 @@ fn over_nbd(machine: &Machine, cluster: &Cluster, controller: &str, device: &str
     Ok(figures)
 }
 
-fn over_vhost_user(machine: &Machine, cluster: &Cluster) -> Result<Figures> {
+fn over_vhost_user(machine: &Machine, cluster: &Cluster, throttling: Throttling) -> Result<Figures> {
     let attached = cluster.json("volume attach v --vhost-user --serial v --host n1")?;
     let mut vm = boot(machine, attached.string("qemu")?)?;
     let device = vm.disk("v")?;
+    if throttling == Throttling::Off {
+        vm.sh(&format!("echo 0 > /sys/block/$(basename $(readlink -f {device}))/queue/wbt_lat_usec"))?;
+    }
     let figures = measure(&mut vm, &device)?;
     vm.quit()?;
+    cluster.json("volume detach v --host n1")?;
     Ok(figures)
 }
 

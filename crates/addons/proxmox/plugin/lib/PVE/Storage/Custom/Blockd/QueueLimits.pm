@@ -38,7 +38,7 @@ my sub has_mark($drive) {
     return ref($drive) eq 'HASH' && ($drive->{interface} // '') eq 'scsi' && ($drive->{scsiblock} // '') eq '0';
 }
 
-# A kernel device takes 128 requests, and blockd reorders those itself.
+# An administrator chooses kernel devices for their deeper queues.
 my sub needs_limits($storages, $setting) {
     my ($storeid) = PVE::Storage::Custom::Blockd::Guests::source($setting) =~ /\A([^:]+):/ or return 0;
     my $storage = $storages->{ids}->{$storeid} // return 0;
