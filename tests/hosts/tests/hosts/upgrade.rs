@@ -213,6 +213,8 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
             host.sh("systemctl restart metad blockd; systemctl start blockd-backup")?;
             ensure!(users()? == expected_users, "the daemons run as {}", users()?);
             host.sh("blockctl volume attach --list | grep -v failed | grep idle.sock")?;
+            let groups = host.sh("stat -c %G /run/blockd/nbd.sock /run/blockd/vhost-user/idle.sock")?;
+            ensure!(groups == "blockd\nblockd", "the sockets have the groups {groups}");
             wait_for_cluster(host, 3, 3, 3)?;
             // The backup daemon has restarted too, and takes a moment to report to metad.
             eventually(60, || host.sh("blockctl backup create idle"))?;
