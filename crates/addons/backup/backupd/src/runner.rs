@@ -165,11 +165,13 @@ pub(crate) struct Runner {
     running: BTreeMap<JobId, Running>,
     /// For each unblocked task, the latest version of its row, and since when it has been waiting with it.
     seen: BTreeMap<JobId, (u64, Instant)>,
+    /// Whether the latest connection to blockd failed for lack of permission.
+    is_denied: bool,
 }
 
 impl Runner {
     pub fn new(daemon: Arc<Daemon>) -> Runner {
-        Runner { daemon, running: BTreeMap::new(), seen: BTreeMap::new() }
+        Runner { daemon, running: BTreeMap::new(), seen: BTreeMap::new(), is_denied: false }
     }
 
     pub async fn run(&mut self) {
@@ -238,7 +240,7 @@ impl Runner {
                 }
             }
             // A node whose blockd is down leaves the work to the others.
-            if !is_short(&task) && UnixStream::connect(&self.daemon.nbd_socket).is_err() {
+            if !is_short(&task) && !self.reaches_blockd() {
                 continue;
             }
             match self.claim(task).await {
@@ -250,6 +252,20 @@ impl Runner {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this node's blockd accepts connections. A lack of permission does not pass by itself, so it is logged.
+    fn reaches_blockd(&mut self) -> bool {
+        let socket = &self.daemon.nbd_socket;
+        let error = UnixStream::connect(socket).err();
+        let is_denied =
+            error.as_ref().is_some_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+        if is_denied && !self.is_denied {
+            let fix = format!("chgrp blockd {}", socket.display());
+            tracing::warn!(socket = %socket.display(), fix, "this host runs no backups, because it may not open the socket");
+        }
+        self.is_denied = is_denied;
+        error.is_none()
     }
 
     /// Returns whether the state of the task's repository keeps this node from claiming the task now.
