@@ -12,7 +12,7 @@ use std::process::Command;
 const COPY_MIB: u32 = 400;
 const LINK_MBIT: u32 = 400;
 /// The link of a cluster inside the guest. The emulated CPU could not keep a faster one busy.
-const EMULATED_LINK_MBIT: u32 = 100;
+const EMULATED_LINK_MBIT: u32 = 50;
 /// The targets: the most MiB ahead of a commit, and the least speed of the copy relative to that without limits.
 const AHEAD_MAX: f64 = 8.0;
 const SPEED_MIN: f64 = 0.85;
@@ -134,13 +134,14 @@ fn boot<'a>(machine: &'a Machine, arguments: &str) -> Result<Vm<'a>> {
 }
 
 /// A kernel device belongs to the kernel on which blockd runs, so its cluster must run in the guest.
+/// The emulated CPU is too slow to start a third host in time.
 fn start_cluster_in_guest<'a>(machine: &'a Machine, host: &Host) -> Result<Vm<'a>> {
     let mut vm = machine.boot(&[])?;
     for program in ["blockd", "metad", "blockctl", "blockd-map"] {
         vm.upload(&host.bin_dir().join(program))?;
     }
     vm.sh("ip link set lo up; mkdir -p /dev/shm; mount -t tmpfs -o size=2G shm /dev/shm; modprobe -a nbd ublk_drv")?;
-    vm.sh("/root/blockctl --dir /dev/shm/cluster dev up --hosts 3 --drive-size 1GiB --set node_dead=60s")?;
+    vm.sh("/root/blockctl --dir /dev/shm/cluster dev up --hosts 2 --drive-size 1GiB --set node_dead=60s")?;
     vm.sh(&format!(
         "/root/blockctl --dir /dev/shm/cluster volume create v --size 512MiB; {}",
         throttle(EMULATED_LINK_MBIT)
