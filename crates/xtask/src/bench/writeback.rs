@@ -19,6 +19,7 @@ const SPEED_MIN: f64 = 0.85;
 /// Set in the process that runs in the sandbox.
 const INSIDE: &str = "BLOCKD_BENCH_IN_SANDBOX";
 const RETRY_SECS: u64 = 300;
+const GUIDE: &str = "docs/guides/attach.md";
 
 /// Commits until the file `/run/copied` exists. Prints the number of commits, and the most sectors that the device
 /// `$ARGV[0]` has completed during one. 75 is the number of `fdatasync` on x86-64.
@@ -121,12 +122,27 @@ fn over_vhost_user(machine: &Machine, cluster: &Cluster, throttling: Throttling)
     let mut vm = boot(machine, attached.string("qemu")?)?;
     let device = vm.disk("v")?;
     if throttling == Throttling::Off {
-        vm.sh(&format!("echo 0 > /sys/block/$(basename $(readlink -f {device}))/queue/wbt_lat_usec"))?;
+        apply_rule_of_guide(&mut vm)?;
     }
     let figures = measure(&mut vm, &device)?;
     vm.quit()?;
     cluster.json("volume detach v --host n1")?;
     Ok(figures)
+}
+
+/// Turns off writeback throttling with the guide's udev rule, so that the figure is the one that its readers get.
+fn apply_rule_of_guide(vm: &mut Vm) -> Result<()> {
+    let guide = std::fs::read_to_string(GUIDE)?;
+    let rule = guide.lines().find(|line| line.contains("ATTR{queue/wbt_lat_usec}"));
+    let rule = rule.with_context(|| format!("{GUIDE} has no udev rule for writeback throttling"))?;
+    vm.sh(&format!(
+        "echo '{rule}' > /etc/udev/rules.d/60-blockd.rules; /lib/systemd/systemd-udevd --daemon
+        udevadm trigger --action=add --subsystem-match=block; udevadm settle"
+    ))?;
+
+    let limits = vm.sh("sort -u /sys/block/vd*/queue/wbt_lat_usec")?;
+    ensure!(limits.trim() == "0", "the rule in {GUIDE} left writeback throttling on");
+    Ok(())
 }
 
 fn boot<'a>(machine: &'a Machine, arguments: &str) -> Result<Vm<'a>> {
