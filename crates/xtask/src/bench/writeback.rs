@@ -170,7 +170,7 @@ fn over_kernel_device(vm: &mut Vm, method: &str) -> Result<Figures> {
     let attach = format!("{blockctl} volume attach --device v --method {method} --no-scan --host n1");
     let attached: serde_json::Value = serde_json::from_str(&eventually(RETRY_SECS, || vm.sh(&attach))?)?;
     let figures = measure(vm, attached.string("device")?)?;
-    vm.sh(&format!("{blockctl} volume detach v --host n1"))?;
+    vm.sh(&format!("{blockctl} volume detach --device v --host n1"))?;
     Ok(figures)
 }
 
