@@ -27,7 +27,8 @@ exec chroot "$0" env --chdir=/mnt "$@""#;
 /// The ID of the cluster. The OSDs' IDs differ from it in the last digit.
 const ID_PREFIX: &str = "7c1f0a52-3d5e-4b7a-9c60-2f4e8d1b6a9";
 /// The space on each drive for BlueStore's database and its log, and for the blocks of overwrites and a snapshot.
-const SPARE_MIB: u64 = 2048;
+/// With 2 GiB, an OSD ran out of space after minutes of random writes under snapshots.
+const SPARE_MIB: u64 = 5120;
 /// Ceph's tools wait forever for a daemon that has failed.
 const TOOL_TIMEOUT_SECS: &str = "120";
 /// OSDs that together use less CPU time than this in a second have nothing to do.
@@ -54,6 +55,7 @@ osd op queue = wpq
 osd max scrubs = 0
 bluestore debug enforce settings = ssd
 rbd cache = false
+rados osd op timeout = 120
 debug osd = 0/0
 debug bluestore = 0/0
 debug bluefs = 0/0
