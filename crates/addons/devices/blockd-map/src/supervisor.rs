@@ -148,7 +148,7 @@ impl Supervisor {
             };
             tracing::info!(device = device.name(), skipped = reasons.join("; "), "created the device");
             links::settle();
-            driver::disable_writeback_throttling(device);
+            driver::shorten_commit_waits(device);
             self.link.create(device).map_err(refused)?;
             self.publish(Phase::Connected, None);
         }

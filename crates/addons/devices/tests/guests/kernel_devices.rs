@@ -288,5 +288,6 @@ fn a_crash_of_blockd_during_the_resize_of_an_nbd_device_hangs_nothing() -> Resul
     guest.wait_for("dd if=/dev/blockd/nbd of=/dev/null iflag=direct bs=1M skip=256")?;
     guest.wait_for("grep -x 2000 /sys/block/$(basename $(realpath /dev/blockd/nbd))/queue/io_timeout")?;
     guest.wait_for("grep -x 0 /sys/block/$(basename $(realpath /dev/blockd/nbd))/queue/wbt_lat_usec")?;
+    guest.wait_for("grep -x 128 /sys/block/$(basename $(realpath /dev/blockd/nbd))/queue/max_sectors_kb")?;
     guest.vm.quit()
 }

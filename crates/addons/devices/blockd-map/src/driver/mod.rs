@@ -10,6 +10,12 @@ use kernel_devices::record::{Device, Method};
 use std::process::Command;
 use std::thread::JoinHandle;
 
+/// The size in KiB into which the kernel divides long requests.
+///
+/// Writeback takes all 128 slots of a device's queue, and the kernel wakes one waiting task per eight completions. A commit
+/// therefore waits for several batches of eight requests, which was up to 19 MiB with the kernel's default sizes.
+const REQUEST_KIB: u32 = 128;
+
 /// One kernel interface. A method may block while blockd is away, until `Connector::abort` and `Blockd::close`.
 pub trait Driver {
     /// Creates a device with the size and mode in the record. After a failure, the caller removes the recorded device.
@@ -43,16 +49,22 @@ pub fn load(method: Method) -> Result<Box<dyn Driver>> {
     })
 }
 
-/// Turns off the kernel's writeback throttling for a new device, without waiting for the change.
+/// Sets up a new device's queue so that commits reach blockd during writeback, without waiting for the changes.
 ///
-/// The throttle can hold a commit until all the writeback in flight has completed. blockd would let that commit overtake.
-pub fn disable_writeback_throttling(device: Device) {
-    // A loop device would keep the setting for its next user.
-    if device.method != Method::Fuse {
-        // A kernel without the throttle lacks the attribute.
-        let on_error = |error| tracing::debug!(%error, "writeback throttling is unchanged");
-        set_queue_attribute(device, "wbt_lat_usec", "0".into(), on_error);
+/// blockd lets a commit overtake only the requests that it has received.
+pub fn shorten_commit_waits(device: Device) {
+    // A loop device would keep the settings for its next user.
+    if device.method == Method::Fuse {
+        return;
     }
+
+    // Writeback throttling can hold a commit until all the writeback in flight has completed. A kernel without it lacks
+    // the attribute.
+    let on_error = |error| tracing::debug!(%error, "writeback throttling is unchanged");
+    set_queue_attribute(device, "wbt_lat_usec", "0".into(), on_error);
+
+    let on_error = |error| tracing::warn!(%error, "commits may wait longer behind large writes");
+    set_queue_attribute(device, "max_sectors_kb", REQUEST_KIB.to_string(), on_error);
 }
 
 /// Changes an attribute of a device's queue on a new thread.
