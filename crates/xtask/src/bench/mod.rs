@@ -27,7 +27,7 @@ use std::path::PathBuf;
 pub enum Benchmark {
     /// IOPS, latency, CPU time and drive bytes, beside the floor, a raw file, an earlier build and Ceph
     Targets(Options),
-    /// The figures of the README: long runs with snapshots and rewind, beside Ceph (40 minutes, 27 GB of disk)
+    /// The figures of the README: long runs with snapshots and rewind, beside Ceph (35 minutes, 36 GB of disk)
     Published(Options),
     /// Eight volumes with one and with two shards per node, and a model of larger hosts (3 minutes)
     Shards(Options),
