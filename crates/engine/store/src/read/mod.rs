@@ -836,7 +836,9 @@ impl ReadJob {
         {
             return single.clone();
         }
-        let mut buffer = PageBuf::zeroed(count);
+
+        // The assertion has shown that the loop overwrites every block.
+        let mut buffer = PageBuf::for_overwrite(count);
         for (to, from) in buffer.bytes_mut().as_chunks_mut::<BLOCK>().0.iter_mut().zip(data()) {
             to.copy_from_slice(from.bytes());
         }
