@@ -139,9 +139,12 @@ fn assert_fair(guests: &[Guest]) {
     assert!(bytes.iter().min().unwrap() * 3 >= bytes.iter().max().unwrap() * 2, "{bytes:?}");
 }
 
-#[test]
-fn writers_fill_the_link_and_share_it_whatever_their_depth_and_peers() {
+/// Runs six writers that differ in their depth and peers, asserts that they fill the link, and returns them.
+fn compete_for_link(is_relaying: bool) -> Vec<Guest> {
     let (mut cluster, branches) = with_volumes(5, &[[1, 2, 3], [1, 4, 5]].repeat(3));
+    if !is_relaying {
+        cluster.turn_relaying_off();
+    }
     let mut guests = writers(4);
     guests.extend([Guest::writer(4, MIB / 4, 48), Guest::writer(5, 16 << 10, 64)]);
     // The first guest has the empty link to itself, which is no measure of fairness.
@@ -151,9 +154,22 @@ fn writers_fill_the_link_and_share_it_whatever_their_depth_and_peers() {
     let leased = |cluster: &Cluster| cluster.node(1).lease_until(drive_of(2), branches[0]) > cluster.now;
     assert!(!run_until(&mut cluster, &mut guests, Span::secs(seconds), |c| !leased(c)), "a lease has lapsed");
     assert_unharmed(&cluster);
-    assert_fair(&guests);
     let sent = 2 * guests.iter().map(|guest| guest.bytes).sum::<u64>();
     assert!(sent * 10 >= BANDWIDTH * seconds * 9, "only {sent} bytes were sent");
+    guests
+}
+
+#[test]
+fn writers_fill_the_link_and_share_it_whatever_their_depth_and_peers() {
+    assert_fair(&compete_for_link(false));
+}
+
+/// A writer whose data is relayed gets twice as much from the same part of the link, so the speeds need not be equal.
+#[test]
+fn no_writer_pays_for_the_relaying_of_others() {
+    for (direct, mixed) in compete_for_link(false).iter().zip(compete_for_link(true)) {
+        assert!(mixed.bytes * 10 >= direct.bytes * 8, "{} bytes instead of {}", mixed.bytes, direct.bytes);
+    }
 }
 
 #[test]
@@ -469,6 +485,26 @@ fn a_stream_gets_the_whole_link_with_and_without_a_local_copy() {
         assert!(guests[0].bytes > 3 * BANDWIDTH * 8 / 10, "{replicas:?}: {} bytes", guests[0].bytes);
         assert_stream_is_stored(cluster, branch, guests);
     }
+}
+
+#[test]
+fn a_relayed_stream_is_stored_in_its_order() {
+    let (mut cluster, branches) = with_volumes(3, &[[1, 2, 3]]);
+    let data = vec![7; MIB as usize];
+    let tickets = Vec::from_iter((0..12).map(|index| cluster.submit_write(1, 0, index << 20, &data)));
+    for ticket in tickets {
+        cluster.wait(0, ticket, Span::secs(8)).unwrap();
+    }
+
+    // The first request is not yet known to be part of a stream, and takes turns with the second.
+    let offset = |block| {
+        cluster
+            .store(2)
+            .location(branches[0], proto::ChunkIndex(0), block, proto::message::View::Head)
+            .unwrap()
+    };
+    let offsets = Vec::from_iter((3 * 256..12 * 256).step_by(16).map(offset));
+    assert!(offsets.is_sorted(), "{offsets:?}");
 }
 
 #[test]

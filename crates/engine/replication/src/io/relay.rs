@@ -8,6 +8,9 @@
 //!
 //! Staging only ever saves bytes. A node neither stores nor acknowledges staged data without the session's record, whose
 //! checksums it must match. A replica that has not confirmed in time gets the data with the record, and is not blamed.
+//!
+//! Writes leave in the order in which they were staged. A drive allocates space in the order of arrival, so a stream that
+//! changed its order here would be fragmented for every later read.
 
 use crate::context::Context;
 use crate::event::Effect;
@@ -118,7 +121,10 @@ impl Relay {
     ///
     /// Staging costs a round trip. That pays only while the links are the bottleneck, as a backlog shows.
     pub fn applies(&self, cx: &Context, chunk: ChunkIndex, backlog: usize) -> bool {
-        if self.backlog_min.is_none_or(|min| backlog < min) || cx.now < self.paused_until {
+        let Some(backlog_min) = self.backlog_min else { return false };
+        // A write that is sent directly would overtake those in flight.
+        let is_wanted = backlog >= backlog_min || !self.in_flight.is_empty();
+        if !is_wanted || cx.now < self.paused_until {
             return false;
         }
 
@@ -163,27 +169,30 @@ impl Relay {
         self.in_flight.insert(token, InFlight { op, staged, unconfirmed: route, first_delay: None });
     }
 
-    /// Records that `node` holds the data. Returns the write if it was the last node to confirm.
-    pub fn confirm(&mut self, cx: &Context, node: NodeId, token: Token) -> Option<Ended> {
-        let write = self.in_flight.get_mut(&token)?;
-        let position = write.unconfirmed.iter().position(|drive| cx.peers.node_of(*drive).id == node)?;
+    /// Records that `node` holds the data. The caller must then [take the confirmed writes](Self::take_confirmed).
+    pub fn confirm(&mut self, cx: &Context, node: NodeId, token: Token) {
+        let Some(write) = self.in_flight.get_mut(&token) else { return };
+        let is_on_node = |drive: &DriveIx| cx.peers.node_of(*drive).id == node;
+        let Some(position) = write.unconfirmed.iter().position(is_on_node) else { return };
         let drive = write.unconfirmed.swap_remove(position);
         write.staged.holders.push((drive, cx.peers.node_of(drive).connection));
         let delay = cx.now.since(write.staged.since);
         let first_delay = *write.first_delay.get_or_insert(delay);
         if !write.unconfirmed.is_empty() {
-            return None;
+            return;
         }
 
-        if self.in_flight.keys().next() == Some(&token) {
-            self.advanced_at = cx.now;
-        }
-        let InFlight { op, staged, .. } = self.in_flight.remove(&token)?;
-        let bytes = staged.payload.len();
-        let sample = Sample { bytes, delay, in_flight: self.bytes_in_flight };
+        let sample = Sample { bytes: write.staged.payload.len(), delay, in_flight: self.bytes_in_flight };
         self.window.on_sample(cx.now, QUEUE_TOLERANCE, sample);
-        self.bytes_in_flight -= bytes;
         self.judge_forwarding(cx.now, first_delay, delay);
+    }
+
+    /// Removes the oldest write in flight if all its nodes have confirmed.
+    pub fn take_confirmed(&mut self, now: Time) -> Option<Ended> {
+        let oldest = self.in_flight.first_entry().filter(|oldest| oldest.get().unconfirmed.is_empty())?;
+        let InFlight { op, staged, .. } = oldest.remove();
+        self.bytes_in_flight -= staged.payload.len();
+        self.advanced_at = now;
         Some((op, staged))
     }
 

@@ -59,6 +59,8 @@ impl Session {
         for id in staging.chain(self.backlog.take_cancelled(&self.requests)) {
             self.end_op(id, Err(GuestError::Cancelled));
         }
+        // Other writes may have waited only for the cancelled ones.
+        self.resume_confirmed();
         self.unpark();
     }
 
@@ -165,8 +167,8 @@ impl Session {
     /// Handles a node's reply to staged data.
     pub(super) fn stage_replied(&mut self, node: NodeId, token: Token, is_held: bool) {
         if is_held {
-            let ended = self.relay.confirm(&self.cx, node, token);
-            self.resume_staged(ended);
+            self.relay.confirm(&self.cx, node, token);
+            self.resume_confirmed();
         } else if self.relay.awaits(token) {
             self.give_up_staging();
         }
@@ -174,15 +176,20 @@ impl Session {
 
     /// Lets the writes go on that wait for confirmations. The replicas that have not confirmed get the data directly.
     pub(super) fn give_up_staging(&mut self) {
-        let ended = self.relay.give_up(self.cx.now);
-        self.resume_staged(ended);
+        for ended in self.relay.give_up(self.cx.now) {
+            self.resume_staged(ended);
+        }
     }
 
-    fn resume_staged(&mut self, ended: impl IntoIterator<Item = Ended>) {
-        for (id, staged) in ended {
-            self.requests[id].staged = Some(staged);
-            self.send_op(id);
+    fn resume_confirmed(&mut self) {
+        while let Some(ended) = self.relay.take_confirmed(self.cx.now) {
+            self.resume_staged(ended);
         }
+    }
+
+    fn resume_staged(&mut self, (id, staged): Ended) {
+        self.requests[id].staged = Some(staged);
+        self.send_op(id);
     }
 
     /// Ends an operation of a trial if its blocks fit. If it must wait, the operation comes through `send_op` again.

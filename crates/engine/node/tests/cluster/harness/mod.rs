@@ -191,6 +191,12 @@ impl Cluster {
         self.hosts.get_mut(&NodeId(node)).unwrap()
     }
 
+    /// Makes the running nodes send every copy of a write themselves.
+    pub fn turn_relaying_off(&mut self) {
+        let nodes = self.hosts.values_mut().filter_map(|host| host.node.as_mut());
+        nodes.for_each(|node| node.set_relay_backlog(None));
+    }
+
     /// Sets the window of fair sharing on the running nodes.
     pub fn set_stream_window(&mut self, bytes: usize) {
         let nodes = self.hosts.values_mut().filter_map(|host| host.node.as_mut());
