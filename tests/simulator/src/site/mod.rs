@@ -121,6 +121,10 @@ impl Case {
         self.start(&mut site);
         let duration = match self {
             Case::AllWrite | Case::AllRead => hardware.network.time_for(MEASURED_BYTES / 4),
+            // The usual time has fewer than 200 of these commits, so two outliers would decide their p99.
+            Case::SameVolume | Case::OtherVolume | Case::OtherShards => {
+                hardware.network.time_for(5 * MEASURED_BYTES)
+            }
             _ => hardware.network.time_for(MEASURED_BYTES),
         };
         site.run(Span(duration.0 / 4));
