@@ -9,8 +9,8 @@
 //! Staging only ever saves bytes. A node neither stores nor acknowledges staged data without the session's record, whose
 //! checksums it must match. A replica that has not confirmed in time gets the data with the record, and is not blamed.
 //!
-//! Writes leave in the order in which they were staged. A drive allocates space in the order of arrival, so a stream that
-//! changed its order here would be fragmented for every later read.
+//! A drive allocates space in the order of arrival, so a stream that changes its order here is fragmented for every later
+//! read. Writes therefore leave in the order of their staging, except beside small requests (see [`keeps_order`]).
 
 use crate::context::Context;
 use crate::event::Effect;
@@ -116,6 +116,13 @@ fn remote_drives(cx: &Context, chunk: ChunkIndex) -> impl Iterator<Item = DriveI
     remote.map(|replica| replica.drive)
 }
 
+/// Returns whether a confirmed write waits for the earlier ones.
+///
+/// While small requests share the thread, a stream has little data in flight. Waiting would then cost a tenth of its speed.
+fn keeps_order(cx: &Context) -> bool {
+    cx.now >= cx.shared_until
+}
+
 impl Relay {
     /// Whether to stage a bulk write to `chunk`, in whose lane `backlog` bytes wait.
     ///
@@ -123,7 +130,7 @@ impl Relay {
     pub fn applies(&self, cx: &Context, chunk: ChunkIndex, backlog: usize) -> bool {
         let Some(backlog_min) = self.backlog_min else { return false };
         // A write that is sent directly would overtake those in flight.
-        let is_wanted = backlog >= backlog_min || !self.in_flight.is_empty();
+        let is_wanted = backlog >= backlog_min || (keeps_order(cx) && !self.in_flight.is_empty());
         if !is_wanted || cx.now < self.paused_until {
             return false;
         }
@@ -187,12 +194,18 @@ impl Relay {
         self.judge_forwarding(cx.now, first_delay, delay);
     }
 
-    /// Removes the oldest write in flight if all its nodes have confirmed.
-    pub fn take_confirmed(&mut self, now: Time) -> Option<Ended> {
-        let oldest = self.in_flight.first_entry().filter(|oldest| oldest.get().unconfirmed.is_empty())?;
-        let InFlight { op, staged, .. } = oldest.remove();
+    /// Removes a write that all its nodes have confirmed, unless it must wait for an earlier one.
+    pub fn take_confirmed(&mut self, cx: &Context) -> Option<Ended> {
+        let (position, (&token, _)) =
+            self.in_flight.iter().enumerate().find(|(_, (_, write))| write.unconfirmed.is_empty())?;
+        if position == 0 {
+            self.advanced_at = cx.now;
+        } else if keeps_order(cx) {
+            return None;
+        }
+
+        let InFlight { op, staged, .. } = self.in_flight.remove(&token)?;
         self.bytes_in_flight -= staged.payload.len();
-        self.advanced_at = now;
         Some((op, staged))
     }
 

@@ -286,7 +286,8 @@ impl Session {
         self.relay.backlog_min = backlog;
     }
 
-    /// Keeps bulk reads on the preferred replica until `time`, for the sake of small requests on the same thread.
+    /// Notes that small requests use the same thread until `time`. Bulk reads then stay on the preferred replica, and
+    /// relayed writes do not wait for each other.
     pub fn set_shared_until(&mut self, time: Time) {
         self.cx.shared_until = time;
     }

@@ -182,7 +182,7 @@ impl Session {
     }
 
     fn resume_confirmed(&mut self) {
-        while let Some(ended) = self.relay.take_confirmed(self.cx.now) {
+        while let Some(ended) = self.relay.take_confirmed(&self.cx) {
             self.resume_staged(ended);
         }
     }
