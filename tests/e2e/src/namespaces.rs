@@ -37,11 +37,11 @@ pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Runs the current test, which must be an ignored one, as the argument of `wrapper`, such as [`sandbox`].
+/// Runs the current test as the argument of `wrapper`, such as [`sandbox`].
 pub fn rerun_test(host: &Host, wrapper: &mut Command) -> Result<()> {
     // The test harness names each thread after its test.
     let test = std::thread::current().name().context("unnamed test")?.to_owned();
-    wrapper.arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
+    wrapper.arg(std::env::current_exe()?).words("--include-ignored --nocapture --exact").arg(test);
     wrapper.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached()
 }
 
