@@ -120,6 +120,10 @@ pub(crate) async fn add_drive(
     if !super::pools::is_valid(&request.pool) {
         return Err(RpcStatus::invalid_argument("the name of the pool is not valid"));
     }
+    if request.format && request.force.is_empty() {
+        let path = path.clone();
+        blocking(member, move |member| mount::check_persistence(member, &path)).await?;
+    }
     let slices = if request.format { choose_slices(member, &path, request.slices).await? } else { 1 };
     let options = request.format.then(|| format::FormatOptions {
         slices,

@@ -17,6 +17,7 @@ use event_loop::device::claims::{Claim, Claims};
 use event_loop::device::{self, Access, DeviceError, Drive};
 use event_loop::to_shard::ToShard;
 use node::RetryStatus;
+use os::devices::media::is_in_memory;
 use os::locked;
 use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
@@ -79,6 +80,12 @@ pub enum MountError {
     )]
     /// The drive was removed from the cluster.
     Removed(PathBuf),
+    /// The file to be formatted exists only in memory.
+    #[error(
+        "{0}: is a file in memory, so a reboot would erase the drive. Choose a file on a disk, or a device that \
+         `blockctl drive list --available` offers"
+    )]
+    InMemory(PathBuf),
     /// The state directory could not be read or written.
     #[error(transparent)]
     State(#[from] StateError),
@@ -222,6 +229,17 @@ pub fn check(
     own_slices(member, drive).map(drop)
 }
 
+/// Checks that a new drive at `path` would last as long as this node.
+///
+/// # Errors
+/// Fails for a file in memory, unless the node's state is in memory too, as that of a throwaway cluster may be.
+pub fn check_persistence(member: &Member, path: &Path) -> Result<(), MountError> {
+    if is_in_memory(path) && !is_in_memory(member.state.dir.path()) {
+        return Err(MountError::InMemory(path.into()));
+    }
+    Ok(())
+}
+
 /// Divides an open drive into its slices, and checks that this node may mount them.
 fn own_slices(member: &Member, drive: Drive) -> Result<Vec<(Drive, Superblock)>, MountError> {
     let path = drive.path.clone();
@@ -255,7 +273,7 @@ pub fn add(
         return Ok(mounted);
     }
     let claim = match (member.mounts.claims.claim(path), options) {
-        // `format` has the better error for a missing path, which explains how to create a file.
+        // `format` has the better error for a missing path, which says where to find a device.
         (Err(DeviceError::Io { source, .. }), Some(options)) if source.kind() == io::ErrorKind::NotFound => {
             format::format(path, options)?;
             member.mounts.claims.claim(path)?

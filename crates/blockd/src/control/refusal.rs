@@ -26,11 +26,14 @@ fn error_code(error: &MountError) -> ErrorCode {
         MountError::Io { source, .. }
         | MountError::Format(FormatError::Io { source, .. })
         | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
-        MountError::Format(FormatError::NoSize { .. }) => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::Format(FormatError::NoSize { .. } | FormatError::NoDevice(_)) => {
+            ErrorCode::DRIVE_NOT_FOUND
+        }
         MountError::Format(FormatError::NeedsConsent { .. }) => ErrorCode::PERMISSION_DENIED,
         MountError::Format(FormatError::Used { .. }) => ErrorCode::DRIVE_IN_USE,
         MountError::Format(FormatError::Occupied { .. }) => ErrorCode::DRIVE_NOT_EMPTY,
         MountError::Format(FormatError::Layout { .. })
+        | MountError::InMemory(_)
         | MountError::Superblock(SuperblockError::Truncated { .. }) => ErrorCode::DRIVE_UNUSABLE,
         MountError::Superblock(SuperblockError::Bad { source, .. })
         | MountError::Failed { source, .. }

@@ -40,6 +40,9 @@ pub enum FormatError {
     /// The path does not exist, and no size was given for creating a file.
     #[error("{path}: does not exist. {}", .tool.new_file())]
     NoSize { path: PathBuf, tool: Tool },
+    /// The path is the name of a device, but no such device exists.
+    #[error("{0}: there is no such device. Choose a device that `blockctl drive list --available` offers")]
+    NoDevice(PathBuf),
     /// The drive holds the data that `contents` describes, and formatting was not forced.
     #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
     Occupied { path: PathBuf, contents: String, tool: Tool },
@@ -88,7 +91,7 @@ impl Tool {
     }
     const fn new_file(self) -> &'static str {
         match self {
-            Tool::Blockctl => "To use a file as a drive, create it first: truncate -s 10G PATH",
+            Tool::Blockctl => "Check the path. `blockctl drive list --available` shows the unused devices",
             Tool::BlockdFormat => "To create a file, give its size: --size 10GiB",
         }
     }
@@ -134,6 +137,10 @@ pub struct Formatted {
 pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64, Layout), FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     if !path.try_exists().map_err(failed)? {
+        // A mistyped device must not become a file, which `/dev` would keep in memory.
+        if path.starts_with("/dev") && !path.starts_with("/dev/shm") {
+            return Err(FormatError::NoDevice(path.into()));
+        }
         let size =
             options.size.ok_or_else(|| FormatError::NoSize { path: path.into(), tool: options.tool })?;
         layout(path, size, options.slices)?;
@@ -584,6 +591,14 @@ mod tests {
         let _held = device::open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
         let forced = format(&path, &FormatOptions { force: true, ..options() });
         assert!(matches!(forced, Err(FormatError::Device(DeviceError::InUse { .. }))));
+    }
+
+    #[test]
+    fn a_mistyped_device_does_not_become_a_file() {
+        let path = Path::new("/dev/nvme9n9-mistyped");
+        let refused = format(path, &FormatOptions { tool: Tool::BlockdFormat, ..options() });
+        assert!(matches!(refused, Err(FormatError::NoDevice(_))), "{refused:?}");
+        assert!(!path.exists());
     }
 
     #[test]

@@ -582,8 +582,8 @@ error_codes! {
     /// the drive, or repair the fault and run `blockctl drive add PATH --no-format`.
     DRIVE_IO_ERROR = 1973, FAILURE, "Drive has I/O errors"
 
-    /// The path does not exist on the host. To use a regular file as a drive, create it with
-    /// `truncate -s 10G PATH`.
+    /// The path does not exist on the host. `blockctl drive list --available` shows the devices that can
+    /// become drives.
     DRIVE_NOT_FOUND = 1974, NOT_FOUND, "Drive not found"
 
     /// Electing a leader requires a majority of the metadata servers, and fewer are reachable from this machine.

@@ -1,4 +1,4 @@
-//! Detects whether a drive is on NVMe, on another SSD or on a hard disk.
+//! Detects whether a drive is on NVMe, on another SSD, on a hard disk or in memory.
 
 use super::inventory::{attribute, numbers};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -6,6 +6,8 @@ use std::path::Path;
 
 /// The deepest stack of devices that is followed. It ends a cycle of loop devices.
 const DEPTH_MAX: u32 = 8;
+/// The types of tmpfs and ramfs in `statfs(2)`. The file system of `/dev` has one of them too.
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// A kind of device, from the fastest to the slowest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -26,6 +28,18 @@ pub fn detect(path: &Path) -> Option<&'static str> {
         Media::Ssd => "ssd",
         Media::Hdd => "hdd",
     })
+}
+
+/// Returns whether `path` is a file or directory that exists only in memory, so that a reboot erases it.
+///
+/// Returns false for a block device, and for a path that cannot be examined.
+#[must_use]
+pub fn is_in_memory(path: &Path) -> bool {
+    if !path.is_file() && !path.is_dir() {
+        return false;
+    }
+    let Ok(file_system) = rustix::fs::statfs(path) else { return false };
+    u32::try_from(file_system.f_type).is_ok_and(|kind| MEMORY_FILE_SYSTEMS.contains(&kind))
 }
 
 fn of_path(path: &Path, depth: u32) -> Option<Media> {

@@ -124,7 +124,8 @@ impl Hosts {
             .args(["--address", &CONTROL.address(host), "--storage-address", &storage.address(host)])
             .run()?;
         File::create_new(path(host, "data/drive"))?.set_len(DRIVE_BYTES)?;
-        self.add_drive(host, "")
+        // The disks of these hosts are in memory.
+        self.add_drive(host, "--force=test")
     }
 
     pub fn add_drive(&self, host: u32, options: &str) -> Result<()> {

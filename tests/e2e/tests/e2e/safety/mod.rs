@@ -7,6 +7,7 @@ mod hosts;
 mod in_use;
 mod inputs;
 mod jobs;
+mod memory_drive;
 mod model;
 mod repositories;
 mod rewind;
