@@ -299,6 +299,9 @@ impl Store {
         }
 
         let mut next = self.watchdog.deadline(cx);
+        if self.serves_reads() {
+            next = next.min(self.reader.deadline());
+        }
         if self.is_paused() {
             return next.min(self.describer.deadline());
         }
@@ -313,7 +316,6 @@ impl Store {
             return next;
         }
 
-        next = next.min(self.reader.deadline());
         if self.can_seal() {
             let has_work = cx.intake.has_queued() || cx.is_backlog_due();
             next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
@@ -423,8 +425,13 @@ impl Store {
         }
     }
 
+    /// Returns whether reads may be in progress. A rescue reads the replicas of a paused mount.
+    fn serves_reads(&self) -> bool {
+        self.cx.phase.is_mounted() || self.is_paused()
+    }
+
     fn advance_reads(&mut self) {
-        while self.cx.phase.is_mounted()
+        while self.serves_reads()
             && let Some(job) = self.reader.advance(&mut self.cx, &mut self.reporter)
         {
             self.finish_read(&job);
