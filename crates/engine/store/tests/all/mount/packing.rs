@@ -211,6 +211,37 @@ fn settled_data_shrinks_as_far_as_it_can_and_random_data_is_never_rewritten() {
     }
 }
 
+/// Returns the mount for a rescue of a drive with compressed data, which has ignored flushes and then lost power.
+fn rescue_of_compressed_drive(seed: u64) -> Bench {
+    let mut volume = Volume::new(16, true);
+    volume.fill(0..20, HALF);
+    volume.bench.rest();
+    volume.bench.medium.ignore_flushes();
+    for block in 0..30 {
+        volume.write(1024 + block, 1, RANDOM);
+        volume.bench.pass(Span::millis(200));
+    }
+
+    let mut medium = volume.bench.medium;
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    medium.power_loss(&mut |below| rng.random_range(0..below));
+    let store = store::Store::for_rescue(common::mount_params(16 << 20, 2, 11));
+    let mut bench = Bench { medium, store, now: Time(1), seen: Vec::new() };
+    bench.settle();
+    bench.pass(Span::secs(1));
+    bench
+}
+
+#[test]
+fn a_rescue_can_read_back_compressed_data_while_its_mount_is_paused() {
+    let mut bench = (0..32).map(rescue_of_compressed_drive).find(|bench| bench.store.is_paused()).unwrap();
+    let replica = control::StoredReplica { branch: BRANCH, chunk: CHUNK, incarnation: INCARNATION };
+    bench.event(Event::ReadBack { token: 0, replica, from: Default::default() });
+    bench.pass(Span::secs(1));
+    assert!(bench.store.decompressed_blocks() > 16, "{:?}", bench.seen);
+    assert!(bench.seen.iter().any(|effect| matches!(effect, Effect::ReadBack { result: Ok(_), .. })));
+}
+
 #[test]
 fn a_read_of_one_packed_block_takes_at_most_two_pages() {
     let mut volume = Volume::new(16, true);
