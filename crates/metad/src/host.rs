@@ -88,7 +88,7 @@ impl Host {
         let bound = config.address.with_port(listener.local_addr()?.port());
         let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
         let metrics = match &config.metrics_address {
-            Some(a) => Some(bind(&dir, "metrics.addr", a, BIND_WAIT).await?),
+            Some(a) => Some(bind_movable(&dir, "metrics.addr", a, BIND_WAIT).await?),
             None => None,
         };
         let site = open_site(&dir, config).await?;
@@ -230,7 +230,8 @@ async fn open_site(dir: &LockedDir, config: &Config) -> anyhow::Result<Option<Si
     let Some(address) = config.web_address.address(&config.address, WEB_PORT) else { return Ok(None) };
     let certificate = OwnCertificate::load(config)?;
     let is_automatic = config.web_address == OptionalPort::Auto;
-    match bind(dir, "web.addr", &address, if is_automatic { Duration::ZERO } else { BIND_WAIT }).await {
+    let wait = if is_automatic { Duration::ZERO } else { BIND_WAIT };
+    match bind_movable(dir, "web.addr", &address, wait).await {
         Ok(listener) => Ok(Some(Site { listener: listener.into_std()?, certificate })),
         Err(error) if is_automatic => {
             tracing::warn!(
@@ -343,6 +344,27 @@ async fn bind(
             Err(e) => return Err(e).with_context(|| format!("cannot listen on {address}")),
         }
     };
+    dir.write(file, &format!("{}\n", listener.local_addr()?))?;
+    Ok(listener)
+}
+
+/// Like [`bind`], for a port whose number the other daemons do not store. With port 0, a new port replaces a recorded
+/// one that is in use, because the kernel may have given that to any other program while metad was stopped.
+async fn bind_movable(
+    dir: &LockedDir,
+    file: &str,
+    configured: &Address,
+    wait: Duration,
+) -> anyhow::Result<TcpListener> {
+    if configured.port() != 0 {
+        return bind(dir, file, configured, wait).await;
+    }
+    if let Ok(listener) = bind(dir, file, configured, Duration::ZERO).await {
+        return Ok(listener);
+    }
+
+    let listener = TcpListener::bind(configured.resolve()?).await;
+    let listener = listener.with_context(|| format!("cannot listen on {configured}"))?;
     dir.write(file, &format!("{}\n", listener.local_addr()?))?;
     Ok(listener)
 }

@@ -5,6 +5,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io::Write;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
@@ -114,6 +115,27 @@ fn sighup_reloads_the_configuration_without_exiting() {
     metad.signal(Signal::TERM);
     assert_eq!(metad.notification(), "STOPPING=1\n");
     assert!(metad.child.wait().unwrap().success());
+}
+
+#[test]
+fn recorded_ports_that_another_program_has_taken_are_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config("info") + "metrics_address = '127.0.0.1:0'";
+    drop(Daemon::start(dir.path(), &config, &[], 1 << 20));
+    std::fs::remove_file(dir.path().join("notify")).unwrap();
+    let files = ["metrics.addr", "web.addr"].map(|name| dir.path().join("state").join(name));
+    let taken = files.each_ref().map(|file| {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        std::fs::write(file, listener.local_addr().unwrap().to_string()).unwrap();
+        listener
+    });
+
+    let _metad = Daemon::start(dir.path(), &config, &[], 1 << 20);
+    for (file, taken) in files.iter().zip(&taken) {
+        let address: SocketAddr = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
+        assert_ne!(address, taken.local_addr().unwrap());
+        TcpStream::connect(address).unwrap();
+    }
 }
 
 #[test]

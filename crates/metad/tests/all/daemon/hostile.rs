@@ -7,7 +7,6 @@ use grpc::v1::local_service_client::LocalServiceClient;
 use grpc::v1::{InitRequest, StatusRequest};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use std::io::{Read, Write};
-use std::net::TcpStream;
 use tokio::io::AsyncWriteExt;
 
 const CONNECTIONS: usize = 3000;
