@@ -31,15 +31,30 @@ impl World {
         self.metad.state.pending_jobs().any(|job| job.kind() == JobKind::Rescue)
     }
 
+    /// Declares the refused drives lost that a restored metad still waits for, as `docs/guides/metadata-recovery.md` says.
+    /// They never report, and a rescue leaves out the branches that they keep frozen.
+    fn stop_waiting_for_refused_drives(&mut self) {
+        for (host, disk) in self.drives_awaiting_rescue() {
+            let drive = self.hosts[host].disks[disk].id;
+            if self.metad.state.awaits_inventory(drive) {
+                self.call(rpc::LoseDrive, v1::LoseDriveRequest { drive: drive.0, ..Default::default() });
+            }
+        }
+    }
+
     /// Asks for the plan of a rescue, if a refused drive or a volume needs one.
     pub fn consider_rescue(&mut self) {
+        if self.frozen_branch().is_some() {
+            return self.stop_waiting_for_refused_drives();
+        }
+
         let is_up = |drive| {
             self.is_gone(drive)
                 || self.metad.state.drives().contains_key(&drive) && !self.metad.state.drive_down(drive)
         };
         let all_up =
             self.hosts.iter().all(|host| host.runs() && host.disks.iter().all(|disk| is_up(disk.id)));
-        if !all_up || self.is_rescuing() || self.frozen_branch().is_some() {
+        if !all_up || self.is_rescuing() {
             return;
         }
 
