@@ -556,17 +556,20 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
     let action = |fleet: &mut Fleet, code: &str| {
         fleet.status().checks.iter().find(|c| c.code == code).unwrap().action.clone()
     };
-    let without = "no other host has capacity: add a host, or start node-2";
+    let without = "start node-2, or add a host: each copy needs its own host, and no suitable host is left";
     let (mut fleet, _) = Fleet::with_volume(3, 100);
     fleet.kill(2);
     fleet.run(Span::secs(4));
     assert_eq!(action(&mut fleet, "HOST_DOWN"), without);
     let down = fleet.status().checks.into_iter().find(|check| check.code == "HOST_DOWN").unwrap();
-    assert_eq!(down.plan, "its copies are not rebuilt, because no other host has capacity");
+    assert_eq!(
+        down.plan,
+        "its copies are not rebuilt, because each copy needs its own host, and no suitable host is left"
+    );
     assert_eq!(down.subject.unwrap().node, Some(2));
     assert_eq!(
         action(&mut fleet, "VOLUME_DEGRADED"),
-        "no other host has capacity: add a host, or start the hosts that are down",
+        "start the hosts that are down, or add a host: each copy needs its own host, and no suitable host is left",
         "three copies on three hosts"
     );
     assert_eq!(fleet.show("v").faults[0].action, without);

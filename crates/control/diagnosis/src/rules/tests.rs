@@ -603,7 +603,7 @@ fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
     evidence.add_about(Health::Warn, "METADATA_SERVER_DOWN", ProblemSubject::of_metad(3));
     evidence.kill(3, REFUSED);
     evidence.sample.status.as_mut().unwrap().checks[3].plan =
-        "its copies are not rebuilt, because no other host has capacity".into();
+        "its copies are not rebuilt, because no suitable host is left".into();
     assert_eq!(
         evidence.chain(),
         [
@@ -615,7 +615,7 @@ fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
     );
     let status = evidence.status();
     assert_eq!(status.problems[0], evidence.verdict());
-    assert_eq!(status.problems[0].plan, "its copies are not rebuilt, because no other host has capacity");
+    assert_eq!(status.problems[0].plan, "its copies are not rebuilt, because no suitable host is left");
     assert_eq!(next(&status.problems[0]), (Some("h3"), "systemctl start metad blockd"));
     assert_eq!(status.checks[2].action, "it returns with its host");
     assert_eq!(status.health(), Health::Warn);

@@ -90,7 +90,8 @@ fn node_failure_without_a_spare_node_asks_for_action() -> Result<()> {
     let cluster = cluster_with_volume(&Host::shared()?)?;
     let victim = cluster.replicas("v")?.pop().context("the volume has no copies")?;
     cluster.kill(&victim)?;
-    let action = format!("no other host has capacity: add a host, or start {victim}");
+    let action =
+        format!("start {victim}, or add a host: each copy needs its own host, and no suitable host is left");
     wait_for_status(&cluster, &action, |status| {
         health_check(status, "HOST_DOWN").is_some_and(|check| check["action"] == action)
     })?;

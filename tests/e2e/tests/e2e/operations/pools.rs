@@ -98,7 +98,7 @@ fn losing_a_zone_and_then_all_metadata_loses_neither_data_nor_pools() -> Result<
     cluster.kill("n5 n6")?;
     eventually(60, || {
         let status = cluster.ctl("volume show v")?;
-        ensure!(status.contains("no other host has capacity"), "{status}");
+        ensure!(status.contains("no suitable host is left"), "{status}");
         Ok(())
     })?;
     guest.wait_for_writes(2000)?;

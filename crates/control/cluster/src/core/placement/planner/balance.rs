@@ -430,10 +430,12 @@ impl Core {
         }
 
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
-        if capacity.unplaceable > 0 {
+        if let Some((branch, obstacle)) = capacity.example {
             return format!(
-                "no other host has capacity for {}: add hosts or drives, or cancel the job",
-                proto::text::count(capacity.unplaceable, "chunk")
+                "a copy of volume {} cannot move, because {}: {}, or cancel the job",
+                state.branch_name(branch),
+                obstacle.describe(),
+                obstacle.remedy()
             );
         }
 

@@ -8,6 +8,7 @@
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::lookup::nodes_and_zones;
 use crate::core::leader::Core;
+use crate::core::placement::candidates::Presence;
 use crate::core::placement::planner::relocate::{Placers, Relocation};
 use crate::core::placement::planner::{ChunkAssessment, DriveConditions};
 use crate::core::placement::pools::rules::Placements;
@@ -22,33 +23,55 @@ pub(crate) struct Capacity {
     pub(crate) chunks: u32,
     /// The number of those chunks for which no other node has a usable drive.
     pub(crate) unplaceable: u32,
+    /// The branch of one such chunk, and the reason.
+    pub(crate) example: Option<(BranchId, Obstacle)>,
+}
+
+/// The reason why a chunk cannot get a new replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Obstacle {
+    /// The other nodes have a replica already, are down, or are outside the volume's pool or zones.
+    NoHost,
+    /// A node could take the replica if its drives had space.
+    NoSpace,
+}
+
+impl Obstacle {
+    /// Returns the obstacle as a clause.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Obstacle::NoHost => "each copy needs its own host, and no suitable host is left",
+            Obstacle::NoSpace => "the drives of the other hosts are full",
+        }
+    }
+
+    /// Returns the action that removes the obstacle.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Obstacle::NoHost => "add a host",
+            Obstacle::NoSpace => "free space or add a drive",
+        }
+    }
 }
 
 impl Capacity {
     /// Returns `rebuild`, the description of the rebuild, corrected for the chunks that cannot be placed.
     pub(crate) fn correct(self, rebuild: String) -> String {
-        match self {
-            Capacity { unplaceable: 0, .. } => rebuild,
-            Capacity { chunks, unplaceable } if unplaceable == chunks => {
-                "its copies are not rebuilt, because no other host has capacity".to_owned()
-            }
-            Capacity { chunks, unplaceable } => format!(
-                "{rebuild}, but no other host has capacity for {unplaceable} of {}",
-                proto::text::count(chunks, "chunk")
-            ),
+        let Some((_, obstacle)) = self.example else { return rebuild };
+        if self.unplaceable == self.chunks {
+            return format!("its copies are not rebuilt, because {}", obstacle.describe());
         }
+        format!("{rebuild}, but not all of them, because {}", obstacle.describe())
     }
 
     /// Like [`Capacity::correct`], and adds the remedies if capacity is lacking. `instead` is the alternative
-    /// to adding a node.
+    /// to removing the obstacle.
     pub(crate) fn describe(self, rebuild: String, instead: &str) -> String {
-        match self {
-            Capacity { unplaceable: 0, .. } => rebuild,
-            Capacity { chunks, unplaceable } if unplaceable == chunks => {
-                format!("no other host has capacity: add a host, or {instead}")
-            }
-            _ => format!("{}: add a host, or {instead}", self.correct(rebuild)),
+        let Some((_, obstacle)) = self.example else { return rebuild };
+        if self.unplaceable == self.chunks {
+            return format!("{instead}, or {}: {}", obstacle.remedy(), obstacle.describe());
         }
+        format!("{}: {instead}, or {}", self.correct(rebuild), obstacle.remedy())
     }
 }
 
@@ -69,9 +92,26 @@ impl Core {
         lost: &BTreeSet<DriveId>,
         assessed: Branches,
     ) -> Capacity {
+        self.capacity_on(state, conditions, lost, assessed, &[Presence::Up])
+    }
+
+    /// Like [`Core::capacity_without`], with new replicas on the drives that have one of these `presences`.
+    fn capacity_on(
+        &self,
+        state: &MetaState,
+        conditions: &DriveConditions,
+        lost: &BTreeSet<DriveId>,
+        assessed: Branches,
+        presences: &[Presence],
+    ) -> Capacity {
         let out = conditions.out.union(lost).copied().collect();
         let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
-        let mut placers = Placers::new(self.candidates(state, 1));
+        let placers_for = |includes_full: bool| {
+            let of = |presence: &Presence| self.drives_with_space_or(state, 1, *presence, |_| includes_full);
+            let candidates = presences.iter().flat_map(of);
+            Placers::new(candidates.filter(|candidate| !lost.contains(&candidate.drive)).collect())
+        };
+        let mut placers = placers_for(false);
 
         let mut capacity = Capacity::default();
         for (layout, branches) in state.index().layouts.iter() {
@@ -100,8 +140,18 @@ impl Core {
                 }
                 capacity.chunks = capacity.chunks.saturating_add(chunks);
                 let (kept, _) = nodes_and_zones(state, &assessment.kept);
-                if !placers.of(state, branch).has_candidate(&kept, |d| config.member(d).is_none()) {
-                    capacity.unplaceable = capacity.unplaceable.saturating_add(chunks);
+                let has_candidate = |placers: &mut Placers| {
+                    placers.of(state, branch).has_candidate(&kept, |drive| config.member(drive).is_none())
+                };
+                if has_candidate(&mut placers) {
+                    continue;
+                }
+
+                capacity.unplaceable = capacity.unplaceable.saturating_add(chunks);
+                if capacity.example.is_none() {
+                    let lacks_space = has_candidate(&mut placers_for(true));
+                    let obstacle = if lacks_space { Obstacle::NoSpace } else { Obstacle::NoHost };
+                    capacity.example = Some((branch, obstacle));
                 }
             }
         }

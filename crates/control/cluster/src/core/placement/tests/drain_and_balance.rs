@@ -93,7 +93,10 @@ fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     fleet.admin(drain_node_request(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
-    assert!(blocked.problem.starts_with("no other host has capacity for 4 chunks"), "{blocked:?}");
+    assert!(
+        blocked.problem.starts_with("a copy of volume v cannot move, because each copy needs"),
+        "{blocked:?}"
+    );
     fleet.add(4);
     run_until_job_ends(&mut fleet, 1, branch, 60);
     assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));

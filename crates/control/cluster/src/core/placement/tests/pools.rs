@@ -187,7 +187,7 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     fleet.admin(drain_drive_request(second(3), true)).expect("the drain starts");
     fleet.run(Span::secs(20));
     let (_, reason) = fleet.job_states().pop().expect("the drain is listed");
-    assert!(reason.starts_with("no other host has capacity"), "{reason}");
+    assert!(reason.contains("no suitable host is left"), "{reason}");
     assert_eq!(pools_of(&fleet, v), "fast");
 }
 
@@ -321,7 +321,7 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     fleet.kill(nodes[1]);
     fleet.run(Span::secs(60));
     assert_eq!(fleet.placements(), placements);
-    assert!(fleet.show("v").faults[0].action.starts_with("no other host has capacity"));
+    assert!(fleet.show("v").faults[0].action.contains("no suitable host is left"));
     complete(&mut fleet, 3, grow_request("v", 16 << 20));
     fleet.start(nodes[0]);
     fleet.until("rebuilt", 120, |fleet| fleet.state.replicas_on(drive(nodes[1])) == 0);
