@@ -8,11 +8,11 @@ use crate::rpc::internal;
 use cluster::exports::hosts::procedure;
 use cluster::exports::hosts::procedure::upgrade::is_upgrade;
 use cluster::exports::hosts::procedure::{Action, Facts, OldDrive, Procedure, Scratch};
-use cluster::stored::{ProcedureTarget, VolumeDelete};
+use cluster::stored::{DriveRetire, ProcedureTarget, VolumeDelete};
 use errors::{ErrorCode, Failure};
 use grpc::v1::{self, HostAction, HostOrder, JobKind};
 use proto::text::count;
-use proto::{JobId, NodeId};
+use proto::{DriveId, JobId, NodeId};
 use schema::placement::DEFAULT_POOL;
 use schema::rows::ProcedureStage as Stage;
 use schema::rpc;
@@ -218,8 +218,9 @@ async fn perform(
             metad.members.submit(&[], delete.into()).await.map(drop)
         }
         Action::Drain(drive, drain) => {
-            let request = v1::DrainDriveRequest { drive, drain, ..Default::default() };
-            metad.members.call(rpc::DrainDrive, request).await.map(drop)
+            // The call `DrainDrive` would refuse until the new drive has been mounted.
+            let retire = DriveRetire { drive: DriveId(drive), retire: drain };
+            metad.members.submit(&[], retire.into()).await.map(drop)
         }
         Action::Remove(drive) => {
             let request = v1::RemoveDriveRequest { drive, ..Default::default() };

@@ -210,11 +210,11 @@ fn check_dashboard_and_node_alert(cluster: &Cluster, prometheus: &Prometheus) ->
         Ok(())
     })?;
 
-    // The volume has a copy on every node, so the drain cannot proceed.
-    cluster.ctl("host drain n3")?;
+    // The volume has a copy on every node, so the drain of one that is down is accepted, but cannot proceed.
+    cluster.kill("n4")?;
+    eventually(TIMEOUT_SECS, || cluster.ctl("host drain n4"))?;
     prometheus.wait_for("blockd_job_progress_ratio")?;
     check_pages(cluster, prometheus)?;
-    cluster.kill("n4")?;
     prometheus
         .wait_for("ALERTS{alertname='BlockdNodeDown', alertstate='pending', cluster='dev', node='n4'}")?;
     eventually(TIMEOUT_SECS, || {

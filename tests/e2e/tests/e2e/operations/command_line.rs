@@ -46,9 +46,9 @@ fn a_node_is_shown_only_under_its_name() -> Result<()> {
     assert_eq!(cluster.show("v")?.string("migration/node")?, "pve2");
     assert!(cluster.ctl("volume show v")?.contains("to pve2, permitted until"));
     assert_eq!(cluster.json("volume list")?.string("volumes/0/attached")?, "pve1");
-    cluster.ctl("host drain pve2")?;
     drop(second);
     cluster.wait_until_degraded("v", "pve2")?;
+    eventually(60, || cluster.ctl("host drain pve2"))?;
     for command in [
         "status",
         "drive list --orphans",
@@ -164,7 +164,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "user create ann --output new",
         "cluster backup new",
         "host add --register extra",
-        "host drain n1",
+        "host drain n1 --undo",
         &add(&spare),
         "volume create w --size 1M",
         "volume clone v w",

@@ -18,9 +18,8 @@ fn node_is_drained_refilled_and_removed_without_data_loss() -> Result<()> {
     let job = cluster.json(&format!("host drain {node} --wait 120"))?;
     assert_eq!((job.string("kind")?, job.string("state")?), ("drain", "done"), "{job}");
     assert_eq!(replica_count(&cluster, &node)?, 0);
-    cancel_blocked_drain(&cluster)?;
+    refuse_and_cancel_blocked_drains(&cluster, &node)?;
 
-    cluster.ctl(&format!("host drain {node} --undo"))?;
     let balance = cluster.json("cluster balance")?;
     let job = cluster.json(&format!("job wait {} --timeout 120", balance.string("job")?))?;
     assert_eq!(job.string("state")?, "done", "{job}");
@@ -39,14 +38,23 @@ fn node_is_drained_refilled_and_removed_without_data_loss() -> Result<()> {
     cluster.destroy()
 }
 
-/// With only three nodes in use a drain cannot make progress, so it is still running when it is cancelled.
-fn cancel_blocked_drain(cluster: &Cluster) -> Result<()> {
+/// With only three nodes in use, a drain is refused. While the fourth, `empty`, is in service but down, a drain cannot
+/// make progress, so it is still running when it is cancelled.
+fn refuse_and_cancel_blocked_drains(cluster: &Cluster, empty: &str) -> Result<()> {
+    cluster.refused("host drain n1", "E1207")?.mentions(&["volume v", "add a host"])?;
+    cluster.signal(empty, "TERM")?;
+    cluster.ctl(&format!("host drain {empty} --undo"))?;
+
     let drain = cluster.json("host drain n1")?;
     let job = drain.string("job")?;
     cluster.ctl(&format!("job cancel {job}"))?;
     assert_eq!(cluster.json(&format!("job show {job}"))?["state"], "cancelled");
     assert_eq!(cluster.json("host show n1")?["draining"], false);
-    Ok(())
+    cluster.start(empty)?;
+    eventually(30, || {
+        ensure!(cluster.json(&format!("host show {empty}"))?["up"] == true);
+        Ok(())
+    })
 }
 
 fn second_node_is_not_ok_to_stop(cluster: &Cluster, down: &str) -> Result<()> {

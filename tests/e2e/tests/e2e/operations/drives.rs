@@ -176,6 +176,8 @@ fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
     let options = format!("--force --host 2 --cluster {}", info.string("cluster")?);
     cluster.host().command("blockd").arg("format").arg(&path).words(&options).run()?;
     let starting = cluster.command("dev start n2").start()?;
+    // The drain is refused until the restarted host has reported its new drive.
+    eventually(60, || cluster.ctl(&format!("--dry-run drive drain {}", old.string("id")?)))?;
     cluster.ctl(&format!("drive drain {} --wait 120", old.string("id")?))?;
     cluster.ctl(&format!("drive remove {} --yes", old.string("id")?))?;
     starting.wait()?.success()?;

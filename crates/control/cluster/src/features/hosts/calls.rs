@@ -12,12 +12,14 @@ use crate::core::calls::finish;
 use crate::core::calls::lookup::find_node;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::membership::nodes::no_node;
+use crate::core::placement::planner::capacity::Obstacle;
 use crate::features::access::{Host, find_host};
 use crate::registry::{Context, Registry, View};
 use crate::stored::{
     Balance, DriveAdd, DriveErrorsClear, DriveRemove, DriveRetire, HostRemove, NodeAdd, NodeAdded, NodeDrain,
     NodeMaintenance, NodeReadmit, NodeRename, ScrubStart,
 };
+use errors::{ErrorCode, Failure};
 use proto::{DriveId, NodeId, PublicKeyId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::{rpc, v1};
@@ -84,11 +86,47 @@ fn added_node(view: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1
 fn drain_node(
     _: &mut Leader,
     cx: &mut Context,
-    _: &Call,
+    call: &Call,
     request: v1::DrainNodeRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
     let node = find_node(cx.state, &request.node)?;
+    if request.drain {
+        let drives = cx.state.drives().iter().filter(|(_, row)| row.node == node).map(|(drive, _)| *drive);
+        let name = cx.state.node_name(node);
+        let other_way = format!("To restart the host, no drain is needed: blockctl host reboot {name}");
+        if let Err(refusal) = check_drain(cx, drives, &format!("host {name}"), &other_way) {
+            return cx.core.wait_for_drives(call).map(Reply::Wait).ok_or(refusal);
+        }
+    }
     Ok(Reply::propose(NodeDrain { node, drain: request.drain }))
+}
+
+/// Refuses a drain that cannot finish. It would wait for ever, and new volumes would meanwhile get fewer copies.
+///
+/// A drive that is down or already out of service is not checked. Its drain takes nothing away, and must precede its
+/// removal.
+fn check_drain(
+    cx: &Context,
+    drives: impl Iterator<Item = DriveId>,
+    target: &str,
+    other_way: &str,
+) -> Result<()> {
+    let state = cx.state;
+    let is_working =
+        |drive: &DriveId| !state.drive_down(*drive) && state.is_in_service(&state.drives()[drive]);
+    let Some((branch, obstacle)) = cx.core.drain_obstacle(state, &drives.filter(is_working).collect()) else {
+        return Ok(());
+    };
+
+    let (code, remedy) = match obstacle {
+        Obstacle::NoHost => (ErrorCode::TOO_FEW_NODES, "add a host first, or give the volumes fewer copies"),
+        Obstacle::NoSpace => (ErrorCode::NO_SPACE_FOR_JOB, "free space or add a drive first"),
+    };
+    let volume = state.branch_name(branch);
+    Err(Failure::new(code, format!("Cannot drain {target}"))
+        .cause(format!("a copy of volume {volume} could not move, because {}", obstacle.describe()))
+        .fix(format!("{remedy}. {other_way}"))
+        .into())
 }
 
 /// metad's route has checked that the quorum does not need the host's metad, and completes its departure.
@@ -171,11 +209,19 @@ fn add_drive(
 
 fn drain_drive(
     _: &mut Leader,
-    _: &mut Context,
-    _: &Call,
+    cx: &mut Context,
+    call: &Call,
     request: v1::DrainDriveRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
-    Ok(Reply::propose(DriveRetire { drive: DriveId(request.drive), retire: request.drain }))
+    let drive = DriveId(request.drive);
+    if request.drain {
+        let slices = cx.state.known_slices(drive)?;
+        let other_way = format!("To exchange the disk, run: blockctl drive replace {drive} DEVICE");
+        if let Err(refusal) = check_drain(cx, slices.into_iter(), &format!("drive {drive}"), &other_way) {
+            return cx.core.wait_for_drives(call).map(Reply::Wait).ok_or(refusal);
+        }
+    }
+    Ok(Reply::propose(DriveRetire { drive, retire: request.drain }))
 }
 
 fn scrub_drive(

@@ -441,7 +441,7 @@ impl Fleet {
     }
 
     /// Delivers a call. It gets a new request ID unless it has one.
-    fn open_call(&mut self, request: Request, dry_run: Option<RequestId>) -> Token {
+    pub fn open_call(&mut self, request: Request, dry_run: Option<RequestId>) -> Token {
         let token = self.next_admin_token();
         let id = request.id().unwrap_or_else(|| self.next_request_id());
         let mut inputs = std::mem::take(&mut self.next_inputs);

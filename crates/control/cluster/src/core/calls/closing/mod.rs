@@ -131,6 +131,12 @@ impl Core {
         None
     }
 
+    /// Returns until when a call that lacks a drive should wait for one. A node reports a drive only after `drive add` has
+    /// returned, and a drive that has just failed counts as up for a moment.
+    pub(crate) fn wait_for_drives(&self, call: &Call) -> Option<Time> {
+        self.deadline(call, true)
+    }
+
     /// Returns until when the call should wait for a node that may just have stopped to be marked down.
     pub(crate) fn wait_for_node(&self, state: &MetaState, call: &Call, node: NodeId) -> Option<Time> {
         let seen = self.liveness.heartbeats.get(&node).map(|last| last.at);

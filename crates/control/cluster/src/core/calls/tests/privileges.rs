@@ -150,6 +150,8 @@ fn a_volume_belongs_to_a_job_until_the_tag_is_removed_whatever_its_labels() {
 #[test]
 fn an_operator_cannot_cancel_a_drain_even_before_it_has_started() {
     let mut fleet = site();
+    // A drain needs a destination.
+    fleet.add(4);
     let job = JobId(fleet.state.header().last_job + 1);
     fleet.commits_stalled = true;
     fleet.begin(900, drain_node_request(1, true));

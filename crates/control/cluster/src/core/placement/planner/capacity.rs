@@ -158,6 +158,22 @@ impl Core {
         capacity
     }
 
+    /// Returns a branch that would keep a drain of `drives` from finishing, and the reason.
+    ///
+    /// A drive that is down counts as a destination, because the drain goes on when it returns.
+    pub(crate) fn drain_obstacle(
+        &self,
+        state: &MetaState,
+        drives: &BTreeSet<DriveId>,
+    ) -> Option<(BranchId, Obstacle)> {
+        if drives.is_empty() {
+            return None;
+        }
+        let branches = Branches::All(&Placements::of(state));
+        let conditions = self.conditions(state);
+        self.capacity_on(state, &conditions, drives, branches, &[Presence::Up, Presence::Down]).example
+    }
+
     /// Assesses the loss of the given drives for all branches that they store.
     pub(crate) fn capacity_to_evacuate(
         &self,

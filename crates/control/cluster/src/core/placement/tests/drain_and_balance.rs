@@ -8,7 +8,8 @@ use crate::stored::{
 };
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{
-    balance_request, cancel_request, copies_request, create_request, drain_node_request, snapshot_request,
+    balance_request, cancel_request, copies_request, create_request, drain_drive_request, drain_node_request,
+    snapshot_request,
 };
 use crate::testing::{MIB, World, drive_of, message_of};
 use crate::{AdminRefusal, AdminResponse};
@@ -88,9 +89,27 @@ fn a_drain_job_ends_when_the_node_is_empty() {
 }
 
 #[test]
+fn a_drain_that_cannot_finish_is_refused_with_its_obstacle() {
+    let (mut fleet, _) = Fleet::with_guest(3, 64);
+    let drive = *fleet.state.drives().keys().next().expect("each node has a drive");
+    for request in [drain_node_request(2, true), drain_drive_request(drive, true)] {
+        let token = fleet.open_call(request, None);
+        let failure = fleet.response(token, 5).unwrap_err().failure();
+        assert!(failure.cause.contains("volume v could not move, because each copy needs"), "{failure}");
+    }
+    assert!(!fleet.state.nodes()[&NodeId(2)].drain && fleet.state.jobs().is_empty());
+
+    // A host that is down will return, so the drain can finish.
+    fleet.add(4);
+    fleet.kill_until_down(4, 10);
+    fleet.admin(drain_node_request(2, true)).expect("the drain starts");
+}
+
+#[test]
 fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     let (mut fleet, branch) = Fleet::with_guest(3, 64);
-    fleet.admin(drain_node_request(2, true)).expect("the drain starts");
+    // The call refuses such a drain, but a destination can be lost after one has begun.
+    fleet.submit(NodeDrain { node: NodeId(2), drain: true }).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
     assert!(
