@@ -80,9 +80,9 @@ pub enum MountError {
     )]
     /// The drive was removed from the cluster.
     Removed(PathBuf),
-    /// The file to be formatted exists only in memory.
+    /// The file or device to be formatted exists only in memory.
     #[error(
-        "{0}: is a file in memory, so a reboot would erase the drive. Choose a file on a disk, or a device that \
+        "{0}: exists only in memory, so a reboot would erase the drive. Choose a file on a disk, or a device that \
          `blockctl drive list --available` offers"
     )]
     InMemory(PathBuf),
@@ -232,7 +232,7 @@ pub fn check(
 /// Checks that a new drive at `path` would last as long as this node.
 ///
 /// # Errors
-/// Fails for a file in memory, unless the node's state is in memory too, as that of a throwaway cluster may be.
+/// Fails for a file or a device in memory, unless the node's state is in memory too, as that of a throwaway cluster may be.
 pub fn check_persistence(member: &Member, path: &Path) -> Result<(), MountError> {
     if is_in_memory(path) && !is_in_memory(member.state.dir.path()) {
         return Err(MountError::InMemory(path.into()));
