@@ -10,6 +10,7 @@
 
 mod evidence;
 mod gather;
+mod impact;
 mod redact;
 mod report;
 mod rules;

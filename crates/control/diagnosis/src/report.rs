@@ -53,6 +53,8 @@ pub struct Finding {
     pub check: Option<v1::HealthCheck>,
     /// The operation that a rule has chosen. Otherwise the code and the scope decide.
     pub operation: Option<v1::RepairKind>,
+    /// For a host that is down: the machine still runs, so its guests are there and wait for their disks.
+    pub strands_guests: bool,
     pub message: v1::Finding,
 }
 
@@ -64,6 +66,7 @@ impl From<v1::Finding> for Finding {
             object: None,
             check: None,
             operation: None,
+            strands_guests: false,
             message,
         }
     }
@@ -113,6 +116,11 @@ impl Finding {
     /// Returns the objects that the leader's check names.
     pub fn subject(&self) -> Option<&v1::ProblemSubject> {
         self.check.as_ref()?.subject.as_ref()
+    }
+
+    /// Returns the guests that the leader's check names.
+    pub fn guests(&self) -> &[String] {
+        self.check.as_ref().map_or(&[], |check| &check.guests)
     }
 
     /// Returns whether metad has advised a rescue. A drive that may need one must not be replaced or drained.

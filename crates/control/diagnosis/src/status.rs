@@ -66,6 +66,7 @@ pub fn status(evidence: Evidence, earlier: &[NodeExamination]) -> ClusterStatus 
     ClusterStatus {
         health: checks.iter().map(|check| check.health).fold(status.health, i32::max),
         checks,
+        impact: Some(crate::impact::impact(&findings)),
         problems: findings.into_iter().map(|finding| finding.message).collect(),
         ..status
     }

@@ -14301,6 +14301,10 @@ pub struct HealthCheck {
     /// For `HOST_CHECK_FAILED`, the error of the first node.
     #[prost(message, optional, tag = "10")]
     pub error: ::core::option::Option<ErrorDetail>,
+    /// Up to 100 guests that the problem affects, as people know them, such as `VM 101 (mail)`. For a host that is down,
+    /// these are the guests that used their disks there. Empty if no guest is affected, or if they are not known.
+    #[prost(string, repeated, tag = "11")]
+    pub guests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the diagnosis has concluded this from measurements and tests.
     #[prost(bool, tag = "550")]
     pub derived: bool,
@@ -14397,6 +14401,9 @@ pub struct ClusterStatus {
     /// How well the guests are protected.
     #[prost(message, optional, tag = "32")]
     pub protection: ::core::option::Option<ProtectionSummary>,
+    /// What the guests notice of all `problems` together. Unset for a project's members, who do not see all problems.
+    #[prost(message, optional, tag = "33")]
+    pub impact: ::core::option::Option<Impact>,
 }
 impl ::prost::Name for ClusterStatus {
     const NAME: &'static str = "ClusterStatus";
@@ -14406,6 +14413,26 @@ impl ::prost::Name for ClusterStatus {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.ClusterStatus".into()
+    }
+}
+/// What the guests notice of a cluster's problems.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Impact {
+    /// One or more sentences, such as "Your guests keep running."
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// Whether a guest or stored data is affected, as opposed to only the cluster's reserves or its speed.
+    #[prost(bool, tag = "2")]
+    pub is_serious: bool,
+}
+impl ::prost::Name for Impact {
+    const NAME: &'static str = "Impact";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Impact".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Impact".into()
     }
 }
 /// Request of the `Sample` call.
@@ -15280,6 +15307,9 @@ pub struct Overview {
     /// there has been none since metad started.
     #[prost(message, optional, tag = "5")]
     pub sample: ::core::option::Option<ClusterSample>,
+    /// What the guests notice. Unlike that in `sample`, it is current during an outage.
+    #[prost(message, optional, tag = "6")]
+    pub impact: ::core::option::Option<Impact>,
 }
 impl ::prost::Name for Overview {
     const NAME: &'static str = "Overview";

@@ -35,6 +35,47 @@ impl From<ErrorDetail> for Failure {
     }
 }
 
+impl v1::GuestSummary {
+    /// Returns the guest's number in Proxmox VE, if its name has one.
+    #[must_use]
+    pub fn vmid(&self) -> Option<u32> {
+        let name = self.name.split(':').next()?.rsplit('/').next()?;
+        name.strip_prefix("vm-")?.parse().ok()
+    }
+
+    /// Returns the name by which people know the guest, such as `VM 101 (mail)`, `CT 102` or `pvc-0d1f (shop/orders)`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        // The number alone is ambiguous if two clusters of Proxmox VE have it. The name then has the owner.
+        let name = match (self.kind(), self.vmid().filter(|_| !self.name.contains(':'))) {
+            (v1::GuestKind::Vm, Some(vmid)) => format!("VM {vmid}"),
+            (v1::GuestKind::Container, Some(vmid)) => format!("CT {vmid}"),
+            _ => self.name.clone(),
+        };
+
+        // The title of a deleted guest comes from a repository.
+        if self.title.is_empty() {
+            name
+        } else {
+            format!("{name} ({:.64})", self.title.escape_debug().to_string())
+        }
+    }
+}
+
+impl v1::HealthCheck {
+    /// The most entries of `guests`. Every open dashboard gets all checks every two seconds.
+    pub const GUESTS_MAX: usize = 100;
+}
+
+impl v1::Impact {
+    /// Returns the impact of a lost quorum. Without a leader, nothing more is known about the guests.
+    #[must_use]
+    pub fn without_quorum() -> v1::Impact {
+        let text = "No guest can start. Running guests may be waiting for their disks.";
+        v1::Impact { text: text.into(), is_serious: true }
+    }
+}
+
 impl v1::ApiToken {
     /// Returns whether the message describes a user's login instead of a token.
     #[must_use]

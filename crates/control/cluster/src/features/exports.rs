@@ -16,8 +16,9 @@ pub mod alerts {
     pub use crate::features::alerts::{announced, targets, unknown_target};
 }
 
-/// Health checks that metad runs on its own host.
+/// The parts of the health checks that metad adds.
 pub mod health {
+    pub use crate::features::health::guests::name_guests;
     pub use crate::features::health::reports::state_dir_check;
 }
 

@@ -6,7 +6,7 @@ use crate::login::site::SiteCache;
 use client::control::{Control, ControlError, Rpc};
 use errors::health_codes;
 use grpc::telemetry::REPORT_INTERVAL;
-use grpc::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
+use grpc::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, Impact, SampleRequest};
 use os::locked;
 use os::metrics::Page;
 use schema::rows::{Account, Site};
@@ -55,6 +55,17 @@ pub struct View {
     pub sample: Option<Arc<ClusterSample>>,
     /// Set while this metad cannot reach a leader. Its code is `METADATA_NO_QUORUM`.
     pub outage: Option<HealthCheck>,
+}
+
+impl View {
+    /// Returns what the guests notice now. It is unknown before the first poll, and while the leader runs 0.3.0.
+    #[must_use]
+    pub fn impact(&self) -> Option<Impact> {
+        if self.outage.is_some() {
+            return Some(Impact::without_quorum());
+        }
+        self.sample.as_ref()?.status.as_ref()?.impact.clone()
+    }
 }
 
 /// Follows the cluster from one metad.
@@ -175,8 +186,7 @@ impl Monitor {
             }
             _ => (
                 format!("The metadata server on {host} cannot reach a leader"),
-                "start the metadata servers that are down, or repair the network between them; blockctl doctor names them. \
-                 Attached volumes keep working unless another failure follows"
+                "start the metadata servers that are down, or repair the network between them; blockctl doctor names them"
                     .to_owned(),
             ),
         };

@@ -21,6 +21,7 @@ pub fn of(app: &App, view: &View, has_details: bool) -> v1::Overview {
         version: proto::compat::VERSION.into(),
         health: status.map_or(v1::Health::Err, v1::ClusterStatus::health).into(),
         outage: view.outage.clone(),
+        impact: view.impact(),
         sample: view.sample.as_deref().map(|sample| excerpt(sample, has_details)),
     }
 }

@@ -29,6 +29,7 @@ pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
         *number += 1;
         finding.message.key = if *number == 1 { key } else { format!("{key}#{number}") };
         finding.message.repair = Some(repair(evidence, finding));
+        finding.message.summary = with_devices(evidence, &finding.summary);
     }
     sort_by_severity(findings);
 
@@ -57,6 +58,25 @@ pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
         places.entry(group(finding)).or_insert(place);
     }
     findings.sort_by_cached_key(|finding| (places[&group(finding)], finding.caused_by.is_some()));
+}
+
+/// Replaces the ID in each `ID on HOST` with the drive's device, by which an administrator knows it.
+///
+/// Commands keep the ID, because a device's name can belong to another disk after a reboot.
+fn with_devices(evidence: &Evidence, summary: &str) -> String {
+    let mut words = Vec::from_iter(summary.split(' '));
+    for index in 1..words.len() {
+        let word = words[index - 1];
+        if words[index] == "on"
+            && let Ok(id) = u64::from_str_radix(word, 16)
+            && word == drive_id(id)
+            && let Some((drive, _)) = evidence.drive(id)
+            && !drive.path.is_empty()
+        {
+            words[index - 1] = &drive.path;
+        }
+    }
+    words.join(" ")
 }
 
 /// A possible cause counts as being as serious as the worst symptom. A slow drive is only a warning, for example, but

@@ -1,6 +1,7 @@
 //! Nodes that are down, or that have not examined themselves.
 
 use crate::evidence::{Evidence, host_of, is_refused};
+use crate::impact::enumerate;
 use crate::report::{Area, Finding, Rank, Report, Scope};
 use errors::health_codes;
 use grpc::v1::{Node, NodeProblemKind, RepairKind};
@@ -99,8 +100,17 @@ fn explain_maintenance(evidence: &Evidence, finding: Finding, node: &Node) -> Fi
 }
 
 /// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
-fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
+fn explain_down(evidence: &Evidence, mut finding: Finding, node: &Node) -> Finding {
     let Node { name, data_address, .. } = node;
+    if !finding.guests().is_empty() {
+        let guests = enumerate(finding.guests());
+        finding.summary += &format!("; {guests} ran there");
+
+        let is_machine_up =
+            evidence.probes_to(node.id).any(|probe| probe.accepted || is_refused(&probe.small_error));
+        finding.strands_guests = is_machine_up || evidence.is_running(node);
+    }
+
     if let Some(examination) = evidence.examination(node.id) {
         if let Some(hung) = examination.problems.iter().find(|one| one.kind() == NodeProblemKind::EventLoop) {
             let finding = finding.cause(format!("its blockd is running, but {}", hung.text));
@@ -128,7 +138,7 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
     let (cause, remedy) = match errors.first() {
         _ if is_stopped => (
             format!("its blockd is not running: the host refuses connections to {data_address}"),
-            "start blockd",
+            "start blockd on that host",
         ),
         Some(error) if evidence.probes_to(node.id).any(|probe| probe.accepted) => (
             format!(

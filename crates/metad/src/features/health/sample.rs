@@ -128,6 +128,13 @@ impl Observer {
             checks.clear();
         }
         checks.append(&mut status.checks);
+        if !checks.is_empty() {
+            let with_guests = move |state: &MetaState| {
+                cluster::exports::health::name_guests(state, &mut checks);
+                checks
+            };
+            checks = members.driver.read(with_guests).await?;
+        }
         Ok(ClusterStatus {
             health: checks.iter().map(|check| check.health).fold(status.health, i32::max),
             checks,

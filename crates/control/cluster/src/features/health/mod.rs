@@ -4,6 +4,7 @@
 //! places among its own.
 
 mod calls;
+pub(crate) mod guests;
 mod overcommit;
 pub(crate) mod reports;
 mod status;

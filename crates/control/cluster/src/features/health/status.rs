@@ -90,6 +90,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     state.lost_flushes_checks(&mut checks);
     checks.extend(core.versions_check());
     view.feature_checks(&mut checks);
+    super::guests::name_waiting_guests(core, state, &mut checks);
     let space: Vec<(u64, u64)> = state.drives().keys().map(|d| core.space(state, *d)).collect();
     let capacity = total(space.iter().map(|s| s.0));
     let used = total(space.iter().map(|s| s.1));

@@ -31,7 +31,7 @@ mod space;
 mod status;
 mod tiers;
 
-pub(super) use plans::protection_summary;
+pub(super) use plans::{guest_label, protection_summary};
 pub(super) use restore::lost_data::checks as lost_data_checks;
 #[cfg(test)]
 pub(super) use snapshots::status::snapshot_views;

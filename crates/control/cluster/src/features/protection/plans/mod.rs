@@ -27,7 +27,7 @@ pub use assignments::{history_lifetime_ms, plan_of, plans_hash};
 pub(crate) use identity::{created_by, former_disks, guest_id, guest_with_id, note_restored};
 pub(crate) use members::{captured_with, find_guest, guest_name, is_captured};
 pub use members::{disks_of, guest_of};
-pub(crate) use status::summary;
+pub(crate) use status::{guest_label, summary};
 pub(crate) use summary::protection_summary;
 
 use crate::core::hooks::{Fact, Hooks};

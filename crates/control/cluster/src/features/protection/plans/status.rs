@@ -274,6 +274,12 @@ fn is_whole(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> bool {
         && record_of(state, guest).is_none_or(|record| unprotected_slots(guest, record).is_empty())
 }
 
+/// Returns the name by which people know the volume's guest, such as `VM 101 (mail)`.
+pub(crate) fn guest_label(state: &MetaState, volume: VolumeId) -> Option<String> {
+    let guest = super::guest_of(state, volume)?;
+    Some(identity(state, &guest, &disks_of(state, &guest)).label())
+}
+
 /// Describes a guest without its protection.
 fn identity(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> v1::GuestSummary {
     let record = record_of(state, guest);
