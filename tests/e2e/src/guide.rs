@@ -12,7 +12,7 @@ const QUERIES: [&str; 3] = ["status", "list", "show"];
 /// A reader types more slowly than a test, so a guide does not mention that a query lags behind a change.
 const QUERY_TIMEOUT_SECS: u64 = 60;
 /// The beginnings of the lines with which a guide shows that a command fails.
-const PROBLEMS: [&str; 3] = ["error", "HEALTH_WARN", "HEALTH_ERR"];
+const PROBLEMS: [&str; 3] = ["error", "Health:", "HEALTH_ERR"];
 /// The units that change with the figure before them.
 const UNITS: [&str; 8] = ["B", "KiB", "MiB", "GiB", "TiB", "ms", "s", "min"];
 

@@ -66,12 +66,15 @@ pub struct Cli {
 pub enum Command {
     /// Show the cluster's health and capacity, and what to do about each problem.
     ///
-    /// The first line names the cause of the worst problem. Without a quorum, the command names the missing metadata servers and fails.
+    /// Bad news comes in three lines: what the guests notice, what has happened, and what to do. Without a quorum, the command names the missing metadata servers and fails.
     #[command(after_help = examples!("status", "status --watch", "status --format json"))]
     Status {
         /// Keep running, and show each change. In JSON, each change is one line.
         #[arg(long)]
         watch: bool,
+        /// Show the cause, the consequences and the remedy of every problem.
+        #[arg(long)]
+        details: bool,
     },
     /// Create, join, test and shut down the cluster.
     #[command(subcommand, after_help = examples!("cluster init"))]
@@ -196,7 +199,7 @@ impl Command {
     /// Returns whether the command runs until it is interrupted, which is then not a failure.
     fn is_live(&self, context: &Context) -> bool {
         match self {
-            Command::Status { watch } | Command::Job(job::Command::List { watch }) => *watch,
+            Command::Status { watch, .. } | Command::Job(job::Command::List { watch }) => *watch,
             Command::Volume(volume::Command::Show(args)) => args.watch,
             Command::Events(args) => args.watch,
             Command::Audit(audit::Command::List(args)) => args.watch,
@@ -207,7 +210,7 @@ impl Command {
 
     fn dispatch(self, context: &Context) -> Result<Output> {
         match self {
-            Command::Status { watch } => block_on(cluster::status::run(context, watch)),
+            Command::Status { watch, details } => block_on(cluster::status::run(context, watch, details)),
             Command::Cluster(command) => block_on(command.run(context)),
             Command::Node(command) => block_on(command.run(context)),
             Command::Drive(command) => block_on(command.run(context)),

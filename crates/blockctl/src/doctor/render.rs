@@ -4,7 +4,8 @@ use crate::output::figures::lasting;
 use crate::output::{details, table};
 use diagnosis::milliseconds;
 use grpc::v1::{self, AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
-use proto::text::{count, drive_id, text_if};
+use proto::text::{drive_id, text_if};
+use schema::as_sentence;
 use std::collections::BTreeMap;
 
 /// The text shows this many findings with the same code. One failure can stall hundreds of volumes.
@@ -45,14 +46,33 @@ fn next_command(finding: &Finding) -> String {
     format!("{}{host}", finding.next_command)
 }
 
-/// Formats the head of the status: a line with `health` and the first cause, and then each cause with its consequences.
-pub fn problems(health: &str, all: &[Finding]) -> String {
-    let causes = Vec::from_iter(all.iter().filter(|finding| finding.caused_by.is_none()));
-    let Some(first) = causes.first() else { return format!("{health}\n") };
-    let others = text_if(causes.len() > 1, format!(", and {}", count(causes.len() - 1, "other problem")));
-    let mut text = format!("{health} {}{others}\n", first.summary);
+/// Formats the worst problem in three lines: what the guests notice, what has happened, and what to do. A command follows
+/// if the remedy does not contain it. Returns `None` if there is no problem.
+pub fn briefing(impact: Option<&v1::Impact>, all: &[Finding]) -> Option<String> {
+    let worst = all.first()?;
+    let mut lines = Vec::from_iter(impact.map(|impact| impact.text.clone()));
+    lines.push(as_sentence(&summary(worst)));
+    lines.push(as_sentence(&worst.remedy));
+
+    let command = &worst.next_command;
+    if *command != format!("blockctl explain {}", worst.code) && !worst.remedy.contains(command) {
+        lines.push(format!("    {}", next_command(worst)));
+    }
+    Some(lines.join("\n"))
+}
+
+/// Lists the causes other than the worst, one to a line.
+pub fn further_causes(all: &[Finding]) -> String {
+    let causes = Vec::from_iter(all.iter().skip(1).filter(|finding| finding.caused_by.is_none()).cloned());
+    abbreviated(&causes, summary).join("\n")
+}
+
+/// Formats each cause with its evidence, its consequences and its remedy.
+pub fn problems(all: &[Finding]) -> String {
+    let causes = all.iter().filter(|finding| finding.caused_by.is_none());
+    let mut text = String::new();
     for cause in causes {
-        text += &format!("  {}: {}\n", cause.code, summary(cause));
+        text += &format!("{}: {}\n", cause.code, summary(cause));
         let effects = Vec::from_iter(all.iter().filter(|one| one.caused_by() == cause.key).cloned());
         let effects = abbreviated(&effects, |effect| {
             // The operator may be unable to remove the cause, and then needs the way out of an error.
@@ -62,11 +82,11 @@ pub fn problems(health: &str, all: &[Finding]) -> String {
         let lines = details(&[
             ("Cause", cause.cause.clone()),
             ("Effects", effects.join("\n")),
-            ("Plan", cause.plan.clone()),
+            ("Meanwhile", cause.plan.clone()),
             ("Fix", cause.remedy.clone()),
             ("Next", next_command(cause)),
         ]);
-        text.extend(lines.lines().map(|line| format!("    {line}\n")));
+        text.extend(lines.lines().map(|line| format!("  {line}\n")));
     }
     text
 }
@@ -90,7 +110,7 @@ fn abbreviated(findings: &[Finding], format: fn(&Finding) -> String) -> Vec<Stri
 
 fn finding_text(finding: &Finding) -> String {
     let head = format!("{}[{}]: {}", finding.severity(), finding.code, summary(finding));
-    let lines = [("cause", &finding.cause), ("plan", &finding.plan), ("fix", &finding.remedy)]
+    let lines = [("cause", &finding.cause), ("meanwhile", &finding.plan), ("fix", &finding.remedy)]
         .into_iter()
         .filter(|(_, text)| !text.is_empty());
     lines.fold(head, |text, (label, line)| format!("{text}\n  {label}: {line}"))

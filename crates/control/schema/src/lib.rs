@@ -57,6 +57,7 @@ mod tiers;
 mod values;
 
 pub use any::Any;
+pub use methods::as_sentence;
 
 /// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.
 macro_rules! words {

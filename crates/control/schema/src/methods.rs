@@ -35,6 +35,25 @@ impl From<ErrorDetail> for Failure {
     }
 }
 
+/// Turns a clause, such as the remedy of a problem, into a sentence.
+///
+/// The name of a program keeps its small letter. A clause that ends with a command gets no full stop, which would be
+/// copied with it.
+#[must_use]
+pub fn as_sentence(clause: &str) -> String {
+    let mut sentence = clause.to_owned();
+    if !clause.starts_with("block")
+        && let Some(first) = sentence.get_mut(..1)
+    {
+        first.make_ascii_uppercase();
+    }
+    let last_part = clause.rsplit([';', ',']).next().unwrap_or_default();
+    if !clause.is_empty() && !last_part.contains("blockctl") && !clause.ends_with('.') {
+        sentence.push('.');
+    }
+    sentence
+}
+
 impl v1::GuestSummary {
     /// Returns the guest's number in Proxmox VE, if its name has one.
     #[must_use]

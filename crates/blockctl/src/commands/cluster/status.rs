@@ -4,11 +4,17 @@ use crate::doctor::{self, render};
 use crate::output::figures::usable_text;
 use crate::prelude::*;
 use crate::watch;
+use std::collections::BTreeSet;
 
 /// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn run(context: &Context, watch: bool) -> Result<Output> {
+/// Shows the status once, or follows it with `watch`. With `details`, each problem is described in full.
+pub async fn run(context: &Context, watch: bool, details: bool) -> Result<Output> {
+    let describe = async |control: &Control, status: v1::ClusterStatus| {
+        let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
+        Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, capacity.as_ref(), details)))
+    };
     match watch::follow(context, watch, Rpc::watch_status, Rpc::status, v1::StatusRequest {}, describe).await
     {
         // In JSON, scripts rely on the error.
@@ -23,13 +29,12 @@ pub async fn run(context: &Context, watch: bool) -> Result<Output> {
 async fn without_quorum(context: &Context) -> Option<Output> {
     let evidence =
         doctor::gather(context, None, false).await.ok().filter(|all| all.leader_error.is_some())?;
-    let text = render::problems(health_name(v1::Health::Err), &diagnosis::diagnose(&evidence).findings);
-    Some(Output { exit: exit::UNREACHABLE, ..Output::message("cluster.status/2", text) })
-}
+    let findings = diagnosis::diagnose(&evidence).findings;
+    let briefing = render::briefing(Some(&v1::Impact::without_quorum()), &findings)?;
 
-async fn describe(control: &Control, status: v1::ClusterStatus) -> Result<Output> {
-    let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
-    Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, capacity.as_ref())))
+    // There are no figures to show, and the details name the hosts to start.
+    let text = format!("{briefing}\n\n{}\n{}", health_name(v1::Health::Err), render::problems(&findings));
+    Some(Output { exit: exit::UNREACHABLE, ..Output::message("cluster.status/2", text) })
 }
 
 /// Returns `None` for the members of a project, whose request for a sample would be a denial in the audit log.
@@ -57,8 +62,27 @@ fn resync_text(status: &v1::ClusterStatus) -> String {
     format!("{left} remaining, {rate}/s, about {} left{pace}", approximate_duration(seconds))
 }
 
-fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -> String {
-    let text = render::problems(health_name(status.health()), &status.problems);
+/// Formats the lines above the figures: the health if all is well, and otherwise the bad news.
+fn head(status: &v1::ClusterStatus, has_details: bool) -> String {
+    let health = health_name(status.health());
+    let Some(briefing) = render::briefing(status.impact.as_ref(), &status.problems) else {
+        return format!("{health}\n");
+    };
+    if has_details {
+        return format!("{briefing}\n\n{health}\n{}", render::problems(&status.problems));
+    }
+
+    let codes = BTreeSet::from_iter(status.problems.iter().map(|problem| problem.code.as_str()));
+    let folded = details(&[
+        ("Also", render::further_causes(&status.problems)),
+        ("Health", format!("{health} ({})", list(&Vec::from_iter(codes)))),
+        ("Details", "blockctl status --details".into()),
+    ]);
+    format!("{briefing}\n\n{folded}\n")
+}
+
+fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>, has_details: bool) -> String {
+    let text = head(status, has_details);
     let leader = status.metad.as_ref().map_or(0, |metad| metad.leader);
     let hosts = |voter| {
         let name = |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == leader, " (leader)"));

@@ -1,4 +1,4 @@
-//! The first line of `blockctl status` names the cause of a real fault, and the remedy ends it.
+//! `blockctl status` begins with what the guests notice. It then names the cause of a real fault, and the remedy ends it.
 //!
 //! The tests of `doctor` check the same for the network, a slow drive, a clock and a certificate, and the test with Vault
 //! checks it for the key service.
@@ -11,11 +11,11 @@ use e2e::{Cluster, Host, Json, Run, eventually, qemu};
 /// Longer than the minute over which nodes average their drives' latencies.
 const TIMEOUT_SECS: u64 = 120;
 
-/// Waits until the first line of the status contains `cause`, and its text all `phrases`. Returns the text.
+/// Waits until the headline of the detailed status contains `cause`, and its text all `phrases`. Returns the text.
 pub fn expect(cluster: &Cluster, cause: &str, phrases: &[&str]) -> Result<String> {
     eventually(TIMEOUT_SECS, || {
-        let text = cluster.command("status").outcome()?.text();
-        ensure!(text.lines().next().is_some_and(|line| line.contains(cause)), "expected {cause}: {text}");
+        let text = cluster.command("status --details").outcome()?.text();
+        ensure!(text.lines().take(2).any(|line| line.contains(cause)), "expected {cause}: {text}");
         ensure!(phrases.iter().all(|phrase| text.contains(phrase)), "expected {phrases:?}: {text}");
         println!("{text}");
         Ok(text)
@@ -53,6 +53,36 @@ fn wait_for_log(cluster: &Cluster, phrases: &[&str]) -> Result<()> {
         let log = std::fs::read_to_string(cluster.dir().join("m1/log"))?;
         Ok(log.lines().any(|line| phrases.iter().all(|phrase| line.contains(phrase))))
     })
+}
+
+#[test]
+fn bad_news_begins_with_the_guests() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.create_volume("web", "16MiB")?;
+    let expect_start = |start: &str, is_serious: bool| {
+        eventually(TIMEOUT_SECS, || {
+            let text = cluster.ctl("status")?;
+            ensure!(text.starts_with(start) && !text.contains("capacity"), "{text}");
+            ensure!(cluster.json("status")?["impact"]["is_serious"] == is_serious);
+            Ok(())
+        })
+    };
+    let mut guest = cluster.start_load("n1", "web", "web.log", "--depth 1 --reconnect")?;
+    guest.wait_for_writes(1)?;
+
+    cluster.kill("n3")?;
+    expect_start("Your guests keep running.\nHost n3 is down", false)?;
+    cluster.start("n3")?;
+    cluster.wait("web", "healthy")?;
+
+    // Only blockd dies. The machine still responds, so its guest is there and waits.
+    cluster.kill("n1")?;
+    expect_start(
+        "web cannot use its disks. Your other guests keep running.\nHost n1 is down; web ran there",
+        true,
+    )?;
+    drop(guest);
+    cluster.destroy()
 }
 
 #[test]
@@ -123,7 +153,7 @@ fn status_names_a_full_drive() -> Result<()> {
     expect(&cluster, "% full", &["blockctl drive add DEVICE"])?;
     // Each node needs a drive and then a balance, unless the automatic one is faster.
     eventually(3 * TIMEOUT_SECS, || {
-        let mut text = cluster.ctl("status")?;
+        let mut text = cluster.ctl("status --details")?;
         if text.starts_with("HEALTH_OK") {
             return Ok(());
         }

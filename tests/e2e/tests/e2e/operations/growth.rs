@@ -52,7 +52,7 @@ fn drive_doubles_under_load_but_not_over_foreign_data() -> Result<()> {
     file.set_len(512 * MIB)?;
     cluster.ctl(&format!("{grow} --dry-run"))?;
     eventually(30, || {
-        ensure!(cluster.ctl("status")?.contains(&grow), "the status does not suggest the command");
+        ensure!(cluster.ctl("status --details")?.contains(&grow), "the status does not suggest the command");
         Ok(())
     })?;
     file.write_all_at(b"XFSB", 257 * MIB)?;

@@ -54,9 +54,9 @@ const FULL_FILE_SYSTEM: &str = r#"
     fallocate -l "$(($(df --output=avail -k "$dir" | tail -1) - 10240))KiB" "$dir/ballast"
     for attempt in $(seq 300); do
         # blockd and the first metad share a host, so four daemons have three root causes.
-        if [ "$(ctl status | grep -c '^ *STATE_DIR_FULL:')" = 3 ] &&
+        if [ "$(ctl status --details | grep -c '^ *STATE_DIR_FULL:')" = 3 ] &&
             [ "$(ctl status --format json | grep -o 'STATE_DIR_FULL/[a-z0-9 ]*' | sort -u | wc -l)" = 4 ]; then
-            ctl status
+            ctl status --details
             exit
         fi
         sleep 0.2
