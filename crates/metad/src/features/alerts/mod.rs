@@ -128,7 +128,9 @@ async fn test(metad: ClusterRpc, request: v1::TestAlertTargetRequest) -> Result<
     let sample = members.observer.sample(members).await?;
     let status = sample.status.clone().unwrap_or_default();
     let incidents = incidents::preview(&alerts::problems(&status));
-    let message = Message { incidents, ..blank_message(members, Kind::Test, &status.name, Some(&sample)) };
+    let impact = status.impact.clone().map(|impact| impact.text);
+    let message =
+        Message { incidents, impact, ..blank_message(members, Kind::Test, &status.name, Some(&sample)) };
     let result = alerts::send(target.clone(), message).await;
     note(members, name, &target, &result);
     result.map(|()| v1::Done {}).map_err(|cause| {

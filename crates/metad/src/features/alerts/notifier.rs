@@ -256,6 +256,7 @@ impl Notifier {
         let mut message = blank_message(&self.members, kind, &self.stored.cluster, sample);
         message.incidents.extend(incidents::reportable(outages).cloned());
         message.omitted = outages.omitted;
+        message.impact = self.view.impact().map(|impact| impact.text);
         if self.is_leader {
             message.incidents.extend(incidents::reportable(log).cloned());
             message.omitted += log.omitted;

@@ -112,13 +112,13 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     ))?;
     cluster.ctl("alert set dead ntfy http://127.0.0.1:9/topic")?;
     cluster.kill("n4")?;
-    wait_for(&cluster, "HOST_DOWN", "n4")?;
+    wait_for(&cluster, "Host n4", "is down")?;
     // The leader stores a delivery before it starts the next one.
-    wait_for(&cluster, "ALERT_UNDELIVERED", "dead")?;
+    wait_for(&cluster, "  Code", "ALERT_UNDELIVERED")?;
     cluster.ctl("alert remove dead")?;
 
     cluster.kill("m1 m2")?;
-    wait_for(&cluster, "METADATA_NO_QUORUM", "m3")?;
+    wait_for(&cluster, "The metadata server on m3", "cannot reach a leader")?;
     // No process remains that remembers any of the messages.
     wait_until("m3 to store its message", TIMEOUT_SECS, || {
         let mut grep = cluster.program("grep");
@@ -132,8 +132,8 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
 
     cluster.start("n4")?;
     wait_for(&cluster, "Resolved: Host", "n4")?;
-    assert_eq!(count(&cluster, "HOST_DOWN", "n4")?, 1);
-    assert_eq!(count(&cluster, "METADATA_NO_QUORUM", "m3")?, 1);
+    assert_eq!(count(&cluster, "Host n4", "is down")?, 1);
+    assert_eq!(count(&cluster, "The metadata server on m3", "cannot reach a leader")?, 1);
     cluster.destroy()
 }
 

@@ -67,10 +67,10 @@ fn operate(lab: &Lab, hosts: &[Host], page: &Page) -> Result<()> {
         systemctl start blockd",
         hosts[2].drives()[0]
     ))?;
-    wait_for_mail(lab, "DRIVE_", &drive)?;
+    wait_for_mail(lab, "Drive ", "on host node03")?;
     page.tour("faulty", &pages)?;
     replace_the_drive(hosts, page)?;
-    wait_for_mail(lab, "Resolved", &drive)?;
+    wait_for_mail(lab, "Resolved: Drive ", "on host node03")?;
 
     rewind(first, page)?;
     restore_a_deleted_volume(first, page)?;

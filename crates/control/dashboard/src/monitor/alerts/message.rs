@@ -1,8 +1,8 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
 use super::incidents::{is_damage, is_loss};
-use errors::health_codes as codes;
 use proto::text::{count, format_date, text_if};
+use schema::as_sentence;
 use schema::rows::{AlertIncident, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -10,38 +10,16 @@ use std::collections::BTreeSet;
 
 /// The most bytes of a title.
 const TITLE_MAX: usize = 150;
+/// The most bytes of the first line, so that a short message has room for the cause.
+const IMPACT_MAX: usize = 600;
 /// Discord refuses more characters than this, which is the lowest limit among the common chat servers.
 const CHAT_MAX: usize = 2000;
 /// The most bytes of a mail's text.
 const BODY_MAX: usize = 32 << 10;
 const SHORTENED: &str = "\nThis message is shortened. Run blockctl status for the rest.";
 
-/// What guests notice of the problems with these codes, worst first.
-const IMPACTS: &[(&[&str], &str)] = &[
-    (&[codes::VOLUME_DAMAGED], "Guests get read errors, because data is lost"),
-    (&[codes::GUEST_FENCED], "Some guests get only I/O errors until they are restarted"),
-    (&[codes::VOLUME_STALLED], "Guests are waiting for I/O"),
-    (
-        &[codes::VOLUME_UNAVAILABLE, codes::AWAITING_ABSENT_HOST, codes::VOLUME_FROZEN, codes::KEY_MISSING],
-        "Guests cannot use some volumes",
-    ),
-    (&[codes::VOLUME_BELOW_MIN], "Guests cannot write to some volumes"),
-    (&[codes::DRIVE_FULL], "Guests' writes can fail for lack of space"),
-    (&[codes::COPY_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
-    (&[codes::METADATA_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
-    (
-        &[
-            codes::DRIVE_SLOW,
-            codes::VOLUME_SLOW,
-            codes::LINK_CORRUPTING,
-            codes::LINK_LOSSY,
-            codes::LINK_SLOW,
-            codes::HOST_OVERLOADED,
-        ],
-        "Guests may notice slow I/O",
-    ),
-    (&[codes::HOST_DOWN, codes::HOST_FLAPPING], "Only guests on a failed host are affected"),
-];
+/// Stands in for the impact while the leader has not said what it is.
+const UNKNOWN_IMPACT: &str = "No effect on your guests is known.";
 
 /// The occasion of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -101,6 +79,8 @@ pub struct Message {
     pub time_ms: u64,
     /// The URL of a dashboard, without a final slash.
     pub dashboard: Option<String>,
+    /// What the guests notice now, as in the cluster's status.
+    pub impact: Option<String>,
     /// The open incidents, and those whose end is news.
     pub incidents: Vec<AlertIncident>,
     /// The number of further incidents that the target has missed.
@@ -192,7 +172,8 @@ fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
         } else if weight == Weight::Detail {
             lines.push((weight, format!("Consequence: {text}.")));
         } else {
-            lines.push((weight, format!("{code}: {text}. Action: {action}.")));
+            lines.push((weight, format!("{text}.\n{}", as_sentence(action))));
+            lines.push((Weight::Detail, format!("  Code: {code}")));
             lines.extend(problem.details.iter().map(|line| (Weight::Detail, format!("  {line}"))));
         }
     }
@@ -228,43 +209,46 @@ impl Message {
         all
     }
 
-    /// Says what guests notice now.
-    fn impact(&self) -> &'static str {
-        let current =
-            BTreeSet::from_iter(self.incidents.iter().flat_map(present).map(|problem| problem.code.as_str()));
-        let found = IMPACTS.iter().find(|(causes, _)| causes.iter().any(|code| current.contains(*code)));
-        found.map_or("No effect on guests is known", |(_, impact)| *impact)
+    fn impact(&self) -> &str {
+        self.impact.as_deref().unwrap_or(UNKNOWN_IMPACT)
     }
 
     /// Returns one line of ASCII, which is safe in the header of a mail or of an HTTP request.
+    ///
+    /// It begins with the news, because a phone shows only its first few words.
     pub(super) fn title(&self) -> String {
         let first = self.ordered().first().copied();
         let text = first.and_then(headline).map_or("", |problem| problem.text.as_str());
         let news = match self.kind {
             Kind::Test => "Test of the alerts".into(),
-            Kind::Summary => format!("{}. Weekly summary", self.impact()),
-            Kind::Reminder => format!("{}. Still open: {text}", self.impact()),
+            Kind::Summary => format!("Weekly summary: {}", self.impact()),
+            Kind::Reminder => format!("Still open: {text}. {}", self.impact()),
             Kind::Health if first.is_some_and(|incident| incident.closed_ms.is_some()) => {
-                format!("Resolved: {text}")
+                format!("This problem has ended: {text}")
             }
-            Kind::Health => format!("{}. {text}", self.impact()),
+            Kind::Health => format!("{text}. {}", self.impact()),
         };
-        let title = format!("[blockd {}] {news}", self.cluster);
-        shorten(&title.replace(|c: char| !c.is_ascii_graphic(), " "), TITLE_MAX)
+        let ascii = |text: &str| text.replace(|c: char| !c.is_ascii_graphic(), " ");
+        let source = ascii(&format!(" [cluster {:.40}]", self.cluster));
+        shorten(&ascii(&news), TITLE_MAX - source.len()) + &source
     }
 
+    /// Returns the line above the incidents, of at most [`IMPACT_MAX`] bytes.
     fn first_line(&self) -> String {
+        let Message { cluster, figures, .. } = self;
+        let line = match self.kind {
+            Kind::Test => format!("Cluster {cluster} sends this message as a test."),
+            Kind::Health | Kind::Reminder => self.impact().to_owned(),
+            Kind::Summary => format!("{} Weekly summary: {figures}", self.impact()),
+        };
+        shorten(&line, IMPACT_MAX)
+    }
+
+    /// Returns the line below the incidents, which names the cluster.
+    fn total(&self) -> String {
         let open = self.incidents.iter().filter(|incident| incident.closed_ms.is_none()).count();
         let total = if open == 0 { "no open incident".into() } else { count(open, "open incident") };
-        let Message { cluster, figures, .. } = self;
-        match self.kind {
-            Kind::Test => format!("Cluster {cluster} sends this message as a test."),
-            Kind::Health => format!("{}. Cluster {cluster} has {total}.", self.impact()),
-            Kind::Reminder => format!("{}. Cluster {cluster} still has {total}.", self.impact()),
-            Kind::Summary => {
-                format!("{}. Weekly summary: cluster {cluster} has {total}. {figures}", self.impact())
-            }
-        }
+        format!("Cluster {} has {total}.", self.cluster)
     }
 
     fn lines(&self) -> Vec<(Weight, String)> {
@@ -284,11 +268,13 @@ impl Message {
         lines
     }
 
-    /// Returns plain text of at most `max` bytes, which must be 500 or more. The first line and the link always remain.
+    /// Returns plain text of at most `max` bytes, which must be 500 or more. The first line, the cluster and the link always
+    /// remain.
     pub(super) fn text(&self, max: usize) -> String {
         let mut text = self.first_line();
         let link = self.dashboard.as_ref().map(|url| format!("\nDashboard: {url}/")).unwrap_or_default();
-        let mut room = max.saturating_sub(text.len() + SHORTENED.len() + link.len());
+        let footer = if self.is_test() { link } else { format!("\n{}{link}", self.total()) };
+        let mut room = max.saturating_sub(text.len() + SHORTENED.len() + footer.len());
         let mut lines = Vec::from_iter(self.lines().into_iter().enumerate());
         lines.sort_by_key(|(_, (weight, _))| *weight);
         let mut kept = Vec::new();
@@ -308,7 +294,7 @@ impl Message {
         kept.sort();
         text.extend(kept.into_iter().map(|(_, line)| format!("\n{line}")));
         text += &text_if(is_shortened, SHORTENED);
-        shorten(&text, max.saturating_sub(link.len()).max(TITLE_MAX)) + &link
+        shorten(&text, max.saturating_sub(footer.len()).max(TITLE_MAX)) + &footer
     }
 
     /// Returns the text of a mail.

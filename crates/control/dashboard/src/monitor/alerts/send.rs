@@ -317,7 +317,9 @@ mod tests {
     #[test]
     fn ntfy_and_gotify_get_their_own_formats() {
         let ntfy = received(AlertKind::Ntfy, "/topic");
-        for part in ["POST /topic ", "Bearer s3cr3t", "x-title: [blockd lab] Test", "\n\nCluster lab"] {
+        for part in
+            ["POST /topic ", "Bearer s3cr3t", "x-title: Test of the alerts [cluster lab]", "\n\nCluster lab"]
+        {
             assert!(ntfy.contains(part), "{ntfy}");
         }
         let gotify = received(AlertKind::Gotify, "/push/");

@@ -6,6 +6,7 @@ use schema::rows::{IncidentLog, Problem};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
+const IMPACT: &str = "Some guests cannot write.";
 const HOST_DOWN: &str = "HOST_DOWN/n2 >METADATA_SERVER_DOWN/n2 >VOLUME_DEGRADED";
 const REBOOTING: &str = "HOST_MAINTENANCE/n2 >METADATA_SERVER_DOWN/n2 >VOLUME_DEGRADED";
 
@@ -69,6 +70,7 @@ impl Scene {
             dashboard: Some("https://lab/blockd".into()),
             incidents: incidents::reportable(&self.log).cloned().collect(),
             omitted: self.log.omitted,
+            impact: Some(IMPACT.into()),
             ..Message::default()
         })
     }
@@ -170,14 +172,14 @@ fn a_fault_whose_signs_change_is_one_incident() {
 }
 
 #[test]
-fn a_problem_that_has_gone_gives_neither_the_impact_nor_advice() {
+fn a_problem_that_has_gone_gives_no_advice() {
     for next in ["SNAPSHOT_DAMAGED/db", "CERTIFICATE_EXPIRING/n1"] {
         let mut scene = Scene::new();
         scene.run(20, "VOLUME_DAMAGED/db!");
         scene.run(20, next);
         let message = &scene.received[1];
         let text = message["text"].as_str().unwrap();
-        assert!(text.starts_with("No effect") && text.contains("No longer reported: db"), "{text}");
+        assert!(text.contains("No longer reported: db"), "{text}");
         assert!(!text.contains("VOLUME_DAMAGED") && !text.contains("Still open"), "{text}");
         for problem in message["problems"].as_array().unwrap() {
             assert_eq!(problem["action"] == "", problem["code"] == "VOLUME_DAMAGED");
@@ -193,7 +195,7 @@ fn one_loss_is_one_message_and_a_later_loss_is_another() {
     scene.run(2, drives);
     scene.run(2, &format!("VOLUME_DAMAGED/db! {drives}"));
     assert_eq!(scene.run(20, &all), "opened VOLUME_DAMAGED/db");
-    assert_eq!(scene.received[0]["text"].as_str().unwrap().matches("Action: ").count(), 5);
+    assert_eq!(scene.received[0]["text"].as_str().unwrap().matches("\nRepair it ").count(), 5);
     assert_eq!(scene.run(20, &format!("VOLUME_DAMAGED/web! {all}")), "opened VOLUME_DAMAGED/web");
     assert_eq!(Scene::new().run(20, drives).matches("opened").count(), 3);
 }
@@ -382,14 +384,15 @@ fn an_outage_under_many_guests_is_one_message_that_fits_a_chat() {
     assert_eq!(scene.run(7, &each("VOLUME_STALLED")), "");
     assert_eq!(scene.run(30, &outage), "opened LINK_DOWN/n1");
     scene.run(20, &(outage + &each("VOLUME_DAMAGED")));
-    let expected = [
-        ("Guests are waiting", "LINK_DOWN: ", "47 more"),
-        ("Guests get read errors", "VOLUME_DAMAGED: ", "shortened"),
-    ];
+    let expected = [("n1 has a problem.", "47 more"), ("pvc-", "shortened")];
     assert_eq!(scene.received.len(), expected.len());
-    for (message, (impact, cause, rest)) in scene.received.iter().zip(expected) {
+    for (message, (cause, rest)) in scene.received.iter().zip(expected) {
         let text = message["text"].as_str().unwrap();
-        assert!(text.starts_with(impact) && text.lines().nth(1).unwrap().starts_with(cause), "{text}");
+        let lines = Vec::from_iter(text.lines());
+        assert!(
+            lines[0] == IMPACT && lines[1].starts_with(cause) && lines[2].starts_with("Repair it"),
+            "{text}"
+        );
         assert!(text.len() <= 2000 && text.contains(rest) && text.ends_with("https://lab/blockd/"), "{text}");
     }
 

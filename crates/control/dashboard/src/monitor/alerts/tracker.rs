@@ -34,7 +34,7 @@ fn problem(finding: &Finding) -> Problem {
     let lines = [
         ("Since", &since),
         ("Cause", &finding.cause),
-        ("Plan", &finding.plan),
+        ("Meanwhile", &finding.plan),
         (run.as_str(), &finding.next_command),
     ];
     let lines = lines.into_iter().filter(|(_, text)| !text.is_empty());
