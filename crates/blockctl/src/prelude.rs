@@ -10,7 +10,7 @@ pub(crate) use crate::output::{
 pub(crate) use crate::values;
 pub(crate) use client::control::{Control, Rpc, request_id};
 pub(crate) use grpc::v1;
-pub(crate) use proto::text::{format_date, format_duration, format_size, parse_size};
+pub(crate) use proto::text::{format_date, format_duration, format_size};
 pub(crate) use schema::json;
 pub(crate) use serde_json::{Value, json};
 pub(crate) use std::path::{Path, PathBuf};

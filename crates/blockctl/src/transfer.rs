@@ -203,7 +203,7 @@ pub struct ImportImage {
     name: String,
     /// Size of the volume, at least that of the source. For a pipe, this is required and must be the exact length of
     /// the image [default: the source's size, rounded up to 512 bytes]
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// Number of copies, from 1 to 5 [default: as in `volume create`]
     #[arg(long, value_name = "N")]

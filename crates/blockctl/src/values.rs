@@ -10,6 +10,20 @@ use std::collections::BTreeMap;
 pub use declarative::values::{DURATION_MAX, duration, millis};
 pub use grpc::v1::SnapshotName;
 
+/// The smallest size that may be given in bytes without a unit. It is that of the smallest disk that Proxmox VE creates,
+/// for the variables of EFI.
+const BARE_SIZE_MIN: u64 = 128 << 10;
+
+/// Parses a size. A small number needs a unit, because `20` means GiB in Proxmox VE and `4096` means MiB in LVM.
+pub fn size(text: &str) -> Result<u64, String> {
+    if let Ok(number @ 1..BARE_SIZE_MIN) = text.trim().parse() {
+        return Err(format!(
+            "the size needs a unit, as in {number}GiB or {number}MiB; for bytes, write {number}B"
+        ));
+    }
+    proto::text::parse_size(text).map_err(|error| error.to_string())
+}
+
 /// Parses `KEY=VALUE`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
@@ -58,4 +72,17 @@ pub fn expiry(text: &str) -> Result<u64, String> {
         from_now.map(|duration| (crate::output::now_ms() + millis(duration)).next_multiple_of(1000));
     let expected = "expected a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or none";
     parse_date(text).ok().or(from_now).ok_or_else(|| expected.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_size_needs_a_unit() {
+        for text in ["20", "4096", "102400"] {
+            assert!(size(text).unwrap_err().contains(&format!("{text}GiB")));
+        }
+        assert_eq!(["0", "4096B", "131072", "20G"].map(size), [0, 4096, 131_072, 20 << 30].map(Ok));
+    }
 }

@@ -48,7 +48,7 @@ pub struct Bench {
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
     /// Size of the scratch volume, which is filled completely. It is rounded up to a multiple of 4 MiB.
-    #[arg(long, default_value = "1GiB", value_parser = parse_size)]
+    #[arg(long, default_value = "1GiB", value_parser = values::size)]
     size: u64,
     /// Duration of each test.
     #[arg(long, value_name = "DURATION", default_value = "5", value_parser = test_duration)]

@@ -35,7 +35,7 @@ enum Compression {
 #[group(required = true, multiple = true)]
 pub struct Set {
     /// Memory of each cache, or 0 to turn caching off. A cache never takes more than a quarter of its host's memory.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// Number of entries in each cache. An entry holds up to 64 KiB of a snapshot, or one chunk of a backup.
     #[arg(long, value_name = "N")]
@@ -47,7 +47,7 @@ pub struct Set {
     #[arg(long, value_enum)]
     compression: Option<Compression>,
     /// Amount to fetch ahead of a sequential reader, up to 16 MiB, or 0 for none.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = values::size)]
     read_ahead: Option<u64>,
     /// Redis servers through which the caches share their entries, separated by commas.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]

@@ -19,7 +19,7 @@ pub enum Command {
         #[arg(long = "hosts", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
         nodes: Option<u32>,
         /// Size of each drive in a new cluster [default: 10GiB]
-        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        #[arg(long, value_name = "SIZE", value_parser = values::size)]
         drive_size: Option<u64>,
         /// Number of shards of each host. A host that is running keeps its number until it restarts [default: 1]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=SHARDS_MAX as i64))]

@@ -36,7 +36,7 @@ pub struct Load {
     #[arg(long, default_value = "10", value_parser = values::duration)]
     secs: Duration,
     /// Write only to the first SIZE bytes [default: the entire volume]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = values::size)]
     span: Option<u64>,
     /// Seed for the offsets and sizes of the writes [default: random]
     #[arg(long)]

@@ -45,7 +45,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 /// Administer a blockd cluster.
 ///
-/// Commands can be abbreviated to any unique prefix, as in `blockctl vol ls`. Sizes are written as 4096, 10G
+/// Commands can be abbreviated to any unique prefix, as in `blockctl vol ls`. Sizes are written as 10G
 /// or 10GiB (binary), or 10GB (decimal). Durations are written as 30s, 10m, 2h or 7d; a bare number means
 /// seconds. Scripts should use `--format json`, because the text output may change.
 #[derive(Parser, Debug)]

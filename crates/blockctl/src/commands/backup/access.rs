@@ -11,7 +11,7 @@ const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
 
 /// Parses bytes per second, such as `10MB/s` or `10MB`.
 pub fn rate(text: &str) -> Result<u64, String> {
-    parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|error| error.to_string())
+    values::size(text.strip_suffix("/s").unwrap_or(text))
 }
 
 /// Formats a limit in bytes per second. The result is empty if there is none.

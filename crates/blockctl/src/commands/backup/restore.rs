@@ -37,7 +37,7 @@ pub struct Restore {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait", "kubernetes"])]
     to_file: Option<PathBuf>,
     /// Size of the new volume, which may be larger than the backup [default: that of the backup]
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// Property of the new volume that replaces the one in the backup. Repeat for each one.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]

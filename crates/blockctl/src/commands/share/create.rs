@@ -30,7 +30,7 @@ pub struct Create {
     /// Name of the share, or PROJECT/NAME.
     name: String,
     /// Size of its volume [default: that of the share in `--from`]
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// Start with the files of this share: as they are now, in a snapshot, or at a minute of its rewind history such as
     /// 14:32 or "20 minutes ago". No data is copied.

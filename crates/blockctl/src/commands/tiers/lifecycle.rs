@@ -88,7 +88,7 @@ pub struct Set {
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     age: Option<Duration>,
     /// Least space that one copy of the volume occupies, or least size of the snapshot.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// The volume was attached less often than this, on average over the last 30 days.
     #[arg(long, value_name = "N")]

@@ -85,7 +85,7 @@ pub struct Set {
     #[arg(long, value_name = "NAME", conflicts_with = "pool")]
     repository: Option<String>,
     /// Amount of data, counting one copy, above which no volume is moved into the tier, or 0 for no limit.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = values::size)]
     max_size: Option<u64>,
     /// Price of one GB for one month, in any currency.
     #[arg(long, value_name = "PRICE", value_parser = parse_price)]

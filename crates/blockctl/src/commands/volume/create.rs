@@ -79,7 +79,7 @@ pub struct Create {
     /// Name of the new volume, or PROJECT/NAME.
     name: String,
     /// Size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: u64,
     /// Number of copies, from 1 to 5. Each is stored on a different host [default: 3. While fewer hosts have
     /// drives, and without --min-in-sync, one per host, rising to 3 as hosts are added]
@@ -87,7 +87,7 @@ pub struct Create {
     copies: Option<u32>,
     /// Size of the chunks in which the volume is spread over the hosts: a power of two from 16 MiB to 4 GiB
     /// [default: 256MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = values::size)]
     chunk_size: Option<u64>,
     #[command(flatten)]
     options: ReplicaOptions,
@@ -174,7 +174,7 @@ pub struct CloneVolume {
     /// Name of the new volume, or PROJECT/NAME.
     name: String,
     /// Size of the clone. Space beyond the end of the source reads as zeroes [default: the source's size]
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = values::size)]
     size: Option<u64>,
     /// Number of copies, from 1 to 5. Required for the three options that follow [default: as in the
     /// source]

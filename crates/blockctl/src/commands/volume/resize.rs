@@ -5,7 +5,6 @@ use super::wait::wait_until_ready;
 use crate::commands::job;
 use crate::prelude::*;
 use client::READY_TIMEOUT;
-use proto::text::ParseError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -50,9 +49,9 @@ struct NewSize {
     relative: bool,
 }
 
-fn parse_new_size(text: &str) -> Result<NewSize, ParseError> {
+fn parse_new_size(text: &str) -> Result<NewSize, String> {
     let increment = text.strip_prefix('+');
-    Ok(NewSize { bytes: parse_size(increment.unwrap_or(text))?, relative: increment.is_some() })
+    Ok(NewSize { bytes: values::size(increment.unwrap_or(text))?, relative: increment.is_some() })
 }
 
 impl Resize {

@@ -31,7 +31,7 @@ pub struct Salvage {
     generation: Option<u32>,
     /// Size of the image. Drives do not record the size of a snapshot, so give it if the volume was resized
     /// since [default: the size recorded on the drives]
-    #[arg(long, requires = "volume", value_parser = parse_size)]
+    #[arg(long, requires = "volume", value_parser = values::size)]
     size: Option<u64>,
     /// For an encrypted volume, a file that `key export` wrote. The image is not encrypted.
     #[arg(long, value_name = "FILE", requires = "volume")]

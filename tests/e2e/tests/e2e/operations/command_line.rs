@@ -116,7 +116,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         &add(&cluster.path("stream")),
         &format!("{} --no-format", add(&spare)),
         "volume create v --size 1M",
-        "volume create w --size 1000",
+        "volume create w --size 1000B",
         "volume clone v w --size 4K",
         "volume delete nope",
         "volume delete v",

@@ -21,8 +21,8 @@ fn a_partial_last_block_works_everywhere_and_never_exposes_old_bytes() -> Result
         return Ok(());
     }
     let cluster = Host::shared()?.cluster(3).start()?;
-    cluster.refused("volume create v --size 3584", "E1201")?;
-    cluster.create_volume("v", "11776")?;
+    cluster.refused("volume create v --size 3584B", "E1201")?;
+    cluster.create_volume("v", "11776B")?;
     io(
         &cluster,
         "v",
@@ -31,15 +31,15 @@ fn a_partial_last_block_works_everywhere_and_never_exposes_old_bytes() -> Result
     cluster.ctl("snapshot create v@__base__")?;
 
     // The first shrink cuts off zeroes, although their block holds data. The second would cut off data.
-    cluster.ctl("volume resize v --size 11264 --shrink --wait")?;
-    let refused = cluster.command("volume resize v --size 9216 --shrink --wait").outcome()?.exit_code(1)?;
+    cluster.ctl("volume resize v --size 11264B --shrink --wait")?;
+    let refused = cluster.command("volume resize v --size 9216B --shrink --wait").outcome()?.exit_code(1)?;
     assert!(refused.text().contains("byte 11263 holds data"), "{refused}");
-    cluster.ctl("volume resize v --size 4608 --shrink --discard --yes --wait")?;
+    cluster.ctl("volume resize v --size 4608B --shrink --discard --yes --wait")?;
     cluster.ctl("snapshot create v@old_")?;
     assert_eq!(cluster.json("volume resize v --size +7K")?.uint("size_bytes")?, 11776);
     let grown = ["read -P 1 0 4608", "read -P 0 4608 7168"];
     io(&cluster, "v", &grown)?;
-    cluster.ctl("volume clone v@old_ pre- --size 11776")?;
+    cluster.ctl("volume clone v@old_ pre- --size 11776B")?;
     io(&cluster, "pre-", &grown)?;
     cluster.ctl("volume flatten pre- --wait")?;
     io(
@@ -96,7 +96,7 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
         "volume delete web --yes",
         "volume create web --size 528KiB",
         "volume create shrunk --size 1MiB",
-        "volume resize shrunk --size 4608 --shrink --wait",
+        "volume resize shrunk --size 4608B --shrink --wait",
     ] {
         cluster.ctl(command)?;
     }
@@ -104,7 +104,7 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
     let clone = cluster.show("clone")?;
     assert_eq!((clone.string("parent/name")?, clone.string("parent/snapshot")?), (&*long, "s"));
     io(&cluster, "web", &["write -P 7 0 4096"])?;
-    cluster.ctl("volume resize web --size +512")?;
+    cluster.ctl("volume resize web --size +512B")?;
     // Drives receive their updates in order, so they have all the above once they have confirmed this.
     cluster.ctl("snapshot create clone@last")?;
     eventually(60, || {

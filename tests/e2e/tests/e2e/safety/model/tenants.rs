@@ -248,7 +248,7 @@ impl Tenants {
     fn create(&mut self) -> Result<()> {
         let project = self.choose(&["", "", "a", "a", "b"]).unwrap_or_default();
         let (name, user) = (self.new_name(project), self.user_for(project));
-        if self.run(user, &format!("volume create {name} --size {SIZE}"))?.status.success() {
+        if self.run(user, &format!("volume create {name} --size {SIZE}B"))?.status.success() {
             self.write(&name, None, user)?;
         }
         Ok(())

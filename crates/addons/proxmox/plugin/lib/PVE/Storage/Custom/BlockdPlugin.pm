@@ -136,7 +136,7 @@ my sub create_named($storeid, $scfg, $vmid, $volname, $command) {
 }
 
 my sub size_option($bytes) {
-    return sprintf('--size=%d', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
+    return sprintf('--size=%dB', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
 }
 
 # Without these options, the class, the project or the source of a clone decides.
@@ -678,7 +678,7 @@ sub volume_import(
     my $size = PVE::Storage::Plugin::read_common_header($fh);
 
     # The stream is a raw disk by its format, whatever the guest has written to it.
-    my @options = ("--size=$size", '--source-format=raw', volume_options($scfg));
+    my @options = ("--size=${size}B", '--source-format=raw', volume_options($scfg));
     push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, $volname);
 
     # blockctl creates the volume before it reads any data, so another name can still be tried.

@@ -121,7 +121,7 @@ sub grow($volid, $volume, $size) {
     }
 
     my @reconnect = @disks ? ('--reconnect') : ();
-    blockctl("resize volume $volume", [qw(volume resize), $volume, "--size=$size", @reconnect]);
+    blockctl("resize volume $volume", [qw(volume resize), $volume, "--size=${size}B", @reconnect]);
     if (my ($disk) = read_until(sub($disk) { accepts_size($disk, $size) }, @disks)) {
         die "blockd: volume $volume has grown, but VM $disk->{vmid} has not reconnected to it;"
             . " fix: migrate or reboot the VM, and run 'qm disk rescan'\n";
