@@ -1,6 +1,6 @@
 //! The errors of commands, as text for people and as JSON or YAML for programs.
 
-use crate::output::Format;
+use crate::output::{Format, localize};
 use serde_json::json;
 
 pub use errors::{ErrorCode, Failure, exit};
@@ -15,13 +15,14 @@ pub fn render(error: &Failure, format: Format) -> String {
         "schema": "error/1", "code": error.code.to_string(), "message": error.message,
         "cause": error.cause, "remedy": error.fix, "exit_code": error.exit,
     });
+    let text = localize(&error.to_string());
     match format {
         Format::Table if error.fix.contains("docs/") && error.fix.contains(".md") => {
             format!(
-                "{error}\nmanual: the package installs docs/ in /usr/share/blockd, and the dashboard serves it"
+                "{text}\nmanual: the package installs docs/ in /usr/share/blockd, and the dashboard serves it"
             )
         }
-        Format::Table => error.to_string(),
+        Format::Table => text,
         Format::Json => json.to_string(),
         Format::Yaml => serde_saphyr::to_string(&json).expect("JSON values serialize").trim_end().into(),
     }

@@ -4,6 +4,7 @@
 //! the argument and the rejected value.
 
 use crate::error::{ErrorCode, Failure};
+use crate::output::times::parse_with_offset;
 use proto::text::{parse_date, parse_duration};
 use std::collections::BTreeMap;
 
@@ -71,7 +72,7 @@ pub fn expiry(text: &str) -> Result<u64, String> {
     let from_now =
         from_now.map(|duration| (crate::output::now_ms() + millis(duration)).next_multiple_of(1000));
     let expected = "expected a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or none";
-    parse_date(text).ok().or(from_now).ok_or_else(|| expected.into())
+    parse_date(text).ok().or(parse_with_offset(text)).or(from_now).ok_or_else(|| expected.into())
 }
 
 #[cfg(test)]

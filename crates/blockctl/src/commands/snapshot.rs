@@ -179,7 +179,11 @@ pub struct Create {
 fn time_suffix() -> String {
     let now = now_ms();
     let digits = |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>();
-    format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))
+    format!(
+        "{}-{}",
+        digits(&proto::text::format_date(now)[..10]),
+        digits(&crate::output::times::utc_time_of_day(now))
+    )
 }
 
 fn reason(attempt: &v1::SnapshotFailure) -> Failure {

@@ -70,7 +70,9 @@ fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
         }
     }
     notes.extend(Expiry { at_ms: point.expires_ms, after_backups: point.expires_after_backups }.describe());
-    [point.id.clone(), point.kind().to_string(), taken, point.disks.len().to_string(), list(&notes)]
+    let cells =
+        [point.id.clone(), point.kind().to_string(), taken, point.disks.len().to_string(), list(&notes)];
+    cells.map(|cell| localize(&cell))
 }
 
 fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
@@ -96,7 +98,9 @@ fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     if !guest.unprotected_disks.is_empty() {
         lines.push(format!("- These disks are not protected: {}", list(&guest.unprotected_disks)));
     }
-    lines.extend(guest.problems.iter().chain(&timeline.findings).map(|problem| format!("- {problem}")));
+    lines.extend(
+        guest.problems.iter().chain(&timeline.findings).map(|problem| format!("- {}", localize(problem))),
+    );
     lines.push(String::new());
     if timeline.points.is_empty() {
         lines.push("It has no points. To look for backups again, run: blockctl backup list --refresh".into());

@@ -1,7 +1,7 @@
 //! Formats a report as text.
 
 use crate::output::figures::lasting;
-use crate::output::{details, table};
+use crate::output::{details, localize, table};
 use diagnosis::milliseconds;
 use grpc::v1::{self, AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
 use proto::text::{drive_id, text_if};
@@ -34,7 +34,7 @@ pub fn to_text(report: &Diagnosis) -> String {
         None if report.elsewhere.is_empty() => format!("Verdict: {}.", all_clear(report)),
         None => format!("Verdict: {}.\nNext:    blockctl doctor", all_clear(report)),
     });
-    sections.join("\n\n")
+    localize(&sections.join("\n\n"))
 }
 
 fn summary(finding: &Finding) -> String {

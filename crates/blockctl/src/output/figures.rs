@@ -73,12 +73,6 @@ pub fn usable_text(capacity: &CapacitySummary) -> String {
     text_if(capacity.raw > 0, format!("{} with {copies}", usage_text(capacity.stored, capacity.usable)))
 }
 
-/// Formats the time of day as `14:05:09 UTC`.
-pub fn time_of_day(unix_ms: u64) -> String {
-    let seconds = unix_ms / 1000;
-    format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
-}
-
 /// Formats the effect of compression, as `saves 1 GiB (ratio 1.95)`. `used` is the space after compression.
 pub fn saving_text(used: u64, saved: u64) -> String {
     let ratio = 1.0 + saved as f64 / used.max(1) as f64;

@@ -80,7 +80,7 @@ fn to_line(event: &v1::Event) -> String {
         &format_date(event.time_ms),
         &event.severity().to_string(),
         caller,
-        &event.text,
+        &localize(&event.text),
     ])
 }
 

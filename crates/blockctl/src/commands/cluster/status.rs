@@ -82,7 +82,7 @@ fn head(status: &v1::ClusterStatus, has_details: bool) -> String {
 }
 
 fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>, has_details: bool) -> String {
-    let text = head(status, has_details);
+    let text = localize(&head(status, has_details));
     let leader = status.metad.as_ref().map_or(0, |metad| metad.leader);
     let hosts = |voter| {
         let name = |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == leader, " (leader)"));

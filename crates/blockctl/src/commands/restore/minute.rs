@@ -1,5 +1,6 @@
 //! Reads the minute that a user gives in local time, in UTC, or as an age.
 
+use crate::output::times::parse_with_offset;
 use crate::values;
 use chrono::{DateTime, Datelike, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc};
 use proto::text::{format_minute, parse_duration};
@@ -20,6 +21,9 @@ pub fn parse_point(text: &str) -> Result<String, String> {
 }
 
 fn parse_time(text: &str) -> Result<u64, String> {
+    if let Some(unix_ms) = parse_with_offset(text) {
+        return Ok(unix_ms);
+    }
     match text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         Some(text) => parse_minute(text.trim(), &Utc::now()),
         None => parse_minute(text.trim(), &Local::now()),

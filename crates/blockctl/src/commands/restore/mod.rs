@@ -35,7 +35,7 @@ pub struct Restore {
     /// Name of a guest, or of one disk. It need not exist any more.
     guest: String,
     /// A point from `timeline`, latest-snapshot, latest-backup, trash, or a minute: 14:32, 2026-11-22T14:32 or
-    /// "20 minutes ago". Times are in this machine's time zone, unless they end in Z or UTC.
+    /// "20 minutes ago". Times are in this machine's time zone, unless they end in Z, UTC or an offset such as +01:00.
     #[arg(value_parser = minute::parse_point)]
     point: String,
     /// Restore as a new guest with a free id or with -copy in its name, and leave the guest as it is.
@@ -124,7 +124,7 @@ impl Restore {
         if !copy {
             check_not_served(&context.control()?, guest).await?;
         }
-        let change = context.risky_change(&action, guest, !copy)?;
+        let change = context.risky_change(&localize(&action), guest, !copy)?;
         let control = change.control();
         if let Some(user) = &self.kubernetes {
             claim::objects::check_driver(control, user, Some(guest.as_str())).await?;
@@ -150,9 +150,9 @@ impl Restore {
 
         let v1::GuestRestored { guest: restored, point, previous, notes, disks } = &result;
         let mut lines = vec![if copy {
-            format!("Restored {point} of {guest} as {restored}")
+            localize(&format!("Restored {point} of {guest} as {restored}"))
         } else {
-            format!("Restored {restored} to {point}")
+            localize(&format!("Restored {restored} to {point}"))
         }];
         lines.extend(
             previous

@@ -28,10 +28,18 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
     let older = history.ranges.len().saturating_sub(RANGES_SHOWN);
     lines.push(text_if(older > 0, format!("{} (see --format json)", count(older, "older range"))));
     for range in &history.ranges[older..] {
-        lines.push(format!("{} to {}", format_minute(range.first_ms), format_minute(range.last_ms)));
+        lines.push(localize(&format!(
+            "{} to {}",
+            format_minute(range.first_ms),
+            format_minute(range.last_ms)
+        )));
     }
     for range in &history.damaged {
-        lines.push(format!("damaged: {} to {}", format_minute(range.first_ms), format_minute(range.last_ms)));
+        lines.push(localize(&format!(
+            "damaged: {} to {}",
+            format_minute(range.first_ms),
+            format_minute(range.last_ms)
+        )));
     }
     lines.push(text_if(history.members.len() > 1, format!("recorded together: {}", list(&history.members))));
     lines.push(text_if(!history.problem.is_empty(), format!("not recording: {}", history.problem)));

@@ -2,7 +2,8 @@
 
 use super::overview::{Column, Overview, Row};
 use super::state::{Sort, State, View};
-use crate::output::figures::{mean_latency, per_second, throughput, time_of_day, usable_text};
+use crate::output::figures::{mean_latency, per_second, throughput, usable_text};
+use crate::output::time_of_day;
 use clap::ValueEnum;
 use grpc::v1::{ClusterSample, Health};
 use proto::text::{count, format_size, text_if};
