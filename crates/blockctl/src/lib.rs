@@ -15,6 +15,7 @@
 //! | `watch` | `--watch`, which repeats a request and shows its results |
 //! | `prelude` | the imports that the commands share |
 //! | `claim` | `--kubernetes`, which hands a restored volume to a claim |
+//! | `guests` | finds a guest by its number or its name in Proxmox VE |
 //! | `values` | parsers for argument values |
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
@@ -52,6 +53,7 @@ mod commands;
 mod context;
 mod doctor;
 mod error;
+mod guests;
 mod helm;
 mod host;
 mod local;

@@ -8,9 +8,9 @@ use proto::text::format_minute;
 ///
 /// A point is a minute, a snapshot, a backup, the disks in the trash, or the state that a restore has replaced.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("timeline", "timeline vm-100", "timeline vm-100-disk-1"))]
+#[command(after_help = examples!("timeline", "timeline 100", "timeline mail", "timeline vm-100-disk-1"))]
 pub struct Timeline {
-    /// Name of a guest, or of one disk. It need not exist any more.
+    /// Name of a guest or of one disk, or the number or name of a guest in Proxmox VE. It need not exist any more.
     guest: Option<String>,
 }
 
@@ -21,6 +21,7 @@ impl Timeline {
             let listed = control.call(v1::ListRequest::default(), Rpc::list_guests).await?;
             return Ok(Output::new("timeline.guests/1", json::of(&listed), guests_text(&listed.guests)));
         };
+        let name = crate::guests::resolve(&control, &name).await?;
         let timeline =
             control.call(v1::ShowTimelineRequest { name: name.clone() }, Rpc::show_timeline).await?;
         Ok(Output::new("timeline.points/1", json::of(&timeline), points_text(&name, &timeline)))
@@ -78,7 +79,8 @@ fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
 fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     let guest = timeline.guest.clone().unwrap_or_default();
     let plan = text_if(!guest.plan.is_empty(), format!(", plan {}", guest.plan));
-    let mut lines = vec![format!("{name}: {}{plan}", guest.state())];
+    let title = text_if(!guest.title.is_empty(), format!(" ({})", guest.title.escape_debug()));
+    let mut lines = vec![format!("{name}{title}: {}{plan}", guest.state())];
     if guest.state() != v1::GuestState::Absent {
         let age = |time_ms: Option<u64>| time_ms.map_or_else(|| "none".into(), ago);
         lines.push(format!(

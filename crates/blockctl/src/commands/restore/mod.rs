@@ -26,13 +26,13 @@ const SCHEMA: &str = "guest.restore/1";
 /// reaches the host, unless the guest has it now.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "restore vm-100 14:32",
+    "restore 100 14:32",
     "restore vm-100 latest-backup --copy",
     "restore vm-100 trash",
     "restore vm-100-disk-1 @monday --as tmp",
 ))]
 pub struct Restore {
-    /// Name of a guest, or of one disk. It need not exist any more.
+    /// Name of a guest or of one disk, or the number or name of a guest in Proxmox VE. It need not exist any more.
     guest: String,
     /// A point from `timeline`, latest-snapshot, latest-backup, trash, or a minute: 14:32, 2026-11-22T14:32 or
     /// "20 minutes ago". Times are in this machine's time zone, unless they end in Z, UTC or an offset such as +01:00.
@@ -114,7 +114,8 @@ pub async fn run_until_decided(
 
 impl Restore {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Restore { guest, point, .. } = &self;
+        let guest = &crate::guests::resolve(&context.control()?, &self.guest).await?;
+        let point = &self.point;
         let copy = self.copy || self.new_name.is_some();
         let action = if copy {
             format!("restore {point} of {guest} as {}", self.new_name.as_deref().unwrap_or("a new guest"))
