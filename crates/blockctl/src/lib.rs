@@ -79,17 +79,25 @@ pub fn main() -> ExitCode {
     }
     let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();
     let definition = commands::help::arrange(Cli::command(), args.iter().any(|arg| arg == "--help-all"));
-    let parsed = definition.try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-    let Cli { context, command } = match parsed {
-        Ok(cli) => cli,
+    let parsed =
+        definition.try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (Cli { context, command }, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => {
             let format = Format::requested_by(&args);
             if format == Format::Table || !error.use_stderr() {
-                error.exit();
+                commands::help::with_tip(error).exit();
             }
             return fail(&error::from_clap(&error), format);
         }
     };
+
+    // In the other formats, programs parse standard error.
+    if context.format == Format::Table
+        && let Some(note) = commands::help::retirement_note(&matches)
+    {
+        eprintln!("{note}");
+    }
     match command.run(&context) {
         Ok(output) => {
             // A closed pipe, as in `blockctl events | head`, is not a failure.

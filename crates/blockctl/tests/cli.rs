@@ -106,6 +106,22 @@ fn errors_and_usage_errors_are_json_if_requested() {
 }
 
 #[test]
+fn rare_and_retired_commands_are_one_step_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = |line: &str| output_text(&blockctl(dir.path(), &Vec::from_iter(line.split(' '))));
+    for (rare, is_retired) in [("  migrate ", false), ("--endpoint", false), ("  rollback ", true)] {
+        assert!(!text("volume --help").contains(rare), "{rare}");
+        assert_eq!(text("volume --help-all").contains(rare), !is_retired, "{rare}");
+    }
+
+    // The command still runs, and fails only for lack of a cluster.
+    let retired = text("volume undelete web");
+    assert!(retired.contains("blockctl restore VOLUME trash") && retired.contains("E1951"), "{retired}");
+    assert!(text("scrub").contains("blockctl drive scrub DRIVE"));
+    assert!(text("snapshot rollback web@a").contains("blockctl restore GUEST POINT"));
+}
+
+#[test]
 fn the_first_screen_of_help_has_at_most_twenty_commands() {
     let listed = |args: &[&str]| {
         let text = output_text(&Command::new(env!("CARGO_BIN_EXE_blockctl")).args(args).output().unwrap());

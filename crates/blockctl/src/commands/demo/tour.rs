@@ -146,7 +146,7 @@ impl<'a> Tour<'a> {
         self.report("Cloned the snapshot as the volume copy. It has the original contents.");
 
         self.blockctl("volume wait demo --state detached")?;
-        self.blockctl("volume rollback demo@good --yes")?;
+        self.blockctl("restore demo @good --yes")?;
         self.compare("demo", &original)?;
         self.report("Rolled the volume back to the snapshot. Every byte is as it was before.");
         Ok(())

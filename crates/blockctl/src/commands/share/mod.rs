@@ -164,7 +164,7 @@ impl Stop {
 
 /// Stop a share, and move its volume to the trash.
 ///
-/// The command refuses a share that is mounted. `volume undelete` and `share start` bring it back with its settings.
+/// The command refuses a share that is mounted. `restore NAME trash` and `share start` bring it back with its settings.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("share delete media", "share delete media --with-snapshots --yes"))]
 pub struct Delete {
@@ -219,7 +219,7 @@ impl Delete {
             None => format!("Deleted share {name}"),
             Some(date) => format!(
                 "Moved share {name} to the trash until {date}. \
-                 To undo this, run: blockctl volume undelete {name}{restart}"
+                 To undo this, run: blockctl restore {name} trash{restart}"
             ),
         };
         let json = json!({"name": name, "message": message, "retained_until_ms": retained_until});

@@ -236,6 +236,8 @@ impl CloneVolume {
 ///
 /// All snapshots are kept, including newer ones. The volume's current contents are first saved in a snapshot
 /// whose name starts with `before-rollback-`.
+///
+/// Use `blockctl restore VOLUME @SNAPSHOT` instead. A later release keeps only the form with `--no-safety-snapshot`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume rollback web@monday"))]
 pub struct Rollback {

@@ -7,7 +7,7 @@ use crate::prelude::*;
 /// Delete a volume, or all volumes that options select.
 ///
 /// The volume stays in the trash for the time that the cluster setting `trash` gives (24 hours by default).
-/// Until then it keeps its space, and `volume undelete` can bring it back.
+/// Until then it keeps its space, and `restore VOLUME trash` can bring it back.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume delete web", "volume delete scratch --with-snapshots --now --yes", "volume delete --selector run=17 --dry-run"))]
 pub struct Delete {
@@ -82,7 +82,7 @@ impl Delete {
                 None => format!("Deleted volume {name}"),
                 Some(date) => format!(
                     "Moved volume {name} to the trash until {date}. \
-                     To undo this, run: blockctl volume undelete {name}"
+                     To undo this, run: blockctl restore {name} trash"
                 ),
             };
             results.push((
@@ -99,6 +99,8 @@ impl Delete {
 }
 
 /// Bring a deleted volume and its snapshots back from the trash.
+///
+/// Use `blockctl restore VOLUME trash` instead. A later release removes this command.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume undelete web", "volume undelete v12 --as web-old", "volume undelete v12 --kubernetes k8s"))]
 pub struct Undelete {
