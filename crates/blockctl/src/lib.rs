@@ -16,6 +16,7 @@
 //! | `prelude` | the imports that the commands share |
 //! | `claim` | `--kubernetes`, which hands a restored volume to a claim |
 //! | `guests` | finds a guest by its number or its name in Proxmox VE |
+//! | `completion` | shell completion |
 //! | `values` | parsers for argument values |
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
@@ -50,6 +51,7 @@ mod bench;
 mod change;
 mod claim;
 mod commands;
+mod completion;
 mod context;
 mod doctor;
 mod error;
@@ -74,6 +76,7 @@ use std::process::ExitCode;
 
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
 pub fn main() -> ExitCode {
+    completion::answer_if_requested();
     if let Some(exit) = os::manual::write_if_requested::<Cli>() {
         return exit;
     }

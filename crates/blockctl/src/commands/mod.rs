@@ -41,7 +41,7 @@ pub mod volume;
 
 use crate::prelude::*;
 use crate::runtime::block_on;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
 /// Administer a blockd cluster.
 ///
@@ -250,12 +250,7 @@ impl Command {
             Command::Load(args) => args.run(context),
             Command::Dev(command) => block_on(command.run(context)),
             Command::Explain { code } => explain::explain(&code),
-            Command::Completion { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Cli::command(), "blockctl", &mut script);
-                let script = String::from_utf8_lossy(&script);
-                Ok(Output::new("completion/1", json!({"shell": shell.to_string(), "script": script}), script))
-            }
+            Command::Completion { shell } => crate::completion::script(shell),
         }
     }
 }

@@ -196,3 +196,32 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     error.mentions(&["1 of 3 reachable", &reachable, "refused"])?;
     cluster.destroy()
 }
+
+#[test]
+fn bash_completes_the_names_of_the_cluster_and_a_number_finds_a_guest() -> Result<()> {
+    const COMPLETE: &str = r#"PATH=$0:$PATH
+        source <(blockctl completion bash)
+        COMP_WORDS=(blockctl "$@") COMP_CWORD=$# COMP_TYPE=9
+        $(complete -p blockctl | sed 's/.*-F //; s/ .*//') blockctl "${COMP_WORDS[-1]}" 2> /dev/null
+        echo "${COMPREPLY[@]}""#;
+
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.create_volume("vm-100-disk-0", "1MiB")?;
+    for (typed, expected) in [
+        ("volume show vm", "vm-100-disk-0"),
+        ("restore vm", "vm-100"),
+        ("timeline 1", "100"),
+        ("host show n", "n1"),
+    ] {
+        // The completion gives up on a cluster that takes a second to respond.
+        eventually(60, || {
+            let mut bash = cluster.program("bash");
+            bash.args(["-c", COMPLETE]).arg(cluster.host().bin_dir()).arg("--dir").arg(cluster.dir());
+            let completed = bash.words(typed).run()?;
+            ensure!(completed.trim() == expected, "`{typed}` gives `{completed}`");
+            Ok(())
+        })?;
+    }
+    assert!(cluster.ctl("timeline 100")?.starts_with("vm-100: "));
+    cluster.destroy()
+}
