@@ -1232,6 +1232,12 @@ pub struct Settings {
     /// How long data must go without a write before a drive packs it, in milliseconds.
     #[prost(uint64, optional, tag = "20", default = "3600000")]
     pub settle_time_ms: ::core::option::Option<u64>,
+    /// Whether the volumes are compressed for which neither they, their class nor their project decide it. Since level 15.
+    #[prost(bool, optional, tag = "22")]
+    pub compression: ::core::option::Option<bool>,
+    /// Whether the dashboard shows the guided start until its steps are done. Since level 15.
+    #[prost(bool, optional, tag = "23", default = "true")]
+    pub guided_start: ::core::option::Option<bool>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";
@@ -1549,7 +1555,7 @@ pub struct SettingSet {
     /// `Settings` describes the values.
     #[prost(
         oneof = "setting_set::Setting",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 21, 20"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 21, 20, 22, 23"
     )]
     pub setting: ::core::option::Option<setting_set::Setting>,
 }
@@ -1592,6 +1598,10 @@ pub mod setting_set {
         HistoryMemory(u64),
         #[prost(uint64, tag = "20")]
         SettleTime(u64),
+        #[prost(bool, tag = "22")]
+        Compression(bool),
+        #[prost(bool, tag = "23")]
+        GuidedStart(bool),
     }
 }
 impl ::prost::Name for SettingSet {

@@ -1,6 +1,7 @@
-// The guided start. It appears in a cluster without volumes, and stays in this browser until it is done or hidden.
+// The guided start. Every administrator sees it, until its steps are done or the setting `guided_start` is off.
 
-import { getAll, isAdmin, state } from './api.js';
+import { getAll, isAdmin, onRevision, request, state } from './api.js';
+import { task } from './dialog.js';
 import { h } from './dom.js';
 import { setAlertTarget } from './settings/alerts.js';
 import { addRepository } from './tasks/backups.js';
@@ -11,7 +12,7 @@ import { protectGuests } from './tasks/plans.js';
 import { createVolume } from './tasks/volumes.js';
 import { action, badge, card } from './widgets.js';
 
-/** @typedef {Api.Repositories & Api.ProtectionPlans & Api.AlertTargets & Api.Nodes} Setup */
+/** @typedef {Api.Repositories & Api.ProtectionPlans & Api.AlertTargets & Api.Nodes & Api.Settings} Setup */
 
 /**
  * @param {Cluster} cluster
@@ -66,29 +67,34 @@ function steps(cluster, { repositories, kit, plans, suggested, targets, nodes })
   ];
 }
 
-/**
- * Returns the `load` and the `view` of the guide's card.
- * @param {Callback} reload
- */
-export function guidedStart(reload) {
+/** @type {Task<[]>} */
+const hide = task(() => ({
+  title: 'Hide the first steps',
+  text: 'They disappear for all administrators. The setting guided_start brings them back.',
+  submit: 'Hide',
+  async run() {
+    await request('PUT', '/settings/{key}', { key: 'guided_start', value: 'off' });
+    return 'The first steps are hidden';
+  },
+}));
+
+/** Returns the `load` and the `view` of the guide's card. */
+export function guidedStart() {
   /** @type {Setup} */
   let data;
-  const storageKey = () => `start ${state.overview.cluster.cluster}`;
-  const isShown = () => isAdmin() && localStorage.getItem(storageKey()) === 'shown';
-  const hide = () => localStorage.setItem(storageKey(), 'hidden');
+  const refresh = onRevision(async () => {
+    data = await getAll('/repositories', '/plans', '/alert-targets', '/nodes', '/settings');
+  });
 
   async function load() {
-    const { cluster, outage } = state.overview;
-    if (!cluster.volumes && !localStorage.getItem(storageKey())) localStorage.setItem(storageKey(), 'shown');
-    if (outage || !isShown()) return;
     // The overview must load even while the leader cannot answer these calls.
-    data = await getAll('/repositories', '/plans', '/alert-targets', '/nodes').catch(() => data);
-    if (data && state.overview && steps(cluster, data).every(({ isDone }) => isDone)) hide();
+    if (isAdmin() && !state.overview.outage) await refresh().catch(() => {});
   }
 
   function view() {
-    if (!data || !isShown()) return null;
+    if (!data || data.settings.guided_start === 'off') return null;
     const all = steps(state.overview.cluster, data);
+    if (all.every(({ isDone }) => isDone)) return null;
     const next = all.findIndex(({ isDone }) => !isDone);
     /**
      * @param {(typeof all)[number]} step
@@ -101,18 +107,18 @@ export function guidedStart(reload) {
         h('small', text),
         isDone ? badge('done') : action(label, onclick, index === next ? 'small primary' : 'small'),
       );
-    const onclick = () => {
-      hide();
-      reload();
-    };
     // This is a choice rather than a step, so the guide does not wait for it.
     const compression = h(
       'li',
       h('strong', 'Optional: compression'),
       h('small', 'It often halves the space, but an overwrite then needs new space.'),
-      action('Compress', () => turnCompressionOn(), 'small'),
+      data.settings.compression === 'on' ? badge('done') : action('Compress', () => turnCompressionOn(), 'small'),
     );
-    return card('Get started', h('button.small', { onclick }, 'Hide'), h('ol.steps', all.map(item), compression));
+    return card(
+      'Get started',
+      action('Hide', () => hide(), 'small'),
+      h('ol.steps', all.map(item), compression),
+    );
   }
 
   return { load, view };

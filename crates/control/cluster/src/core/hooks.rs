@@ -35,6 +35,8 @@ pub(crate) enum Fact<'a> {
         at: u64,
         from: FeatureLevel,
     },
+    /// The setting `compression` has been set.
+    DefaultCompressionChanged,
     NodeRenamed {
         from: &'a str,
         to: &'a str,

@@ -40,7 +40,7 @@ const EVENTS_SHOWN = 6;
 
 /** @param {PageContext} context */
 export function open({ reload }) {
-  const start = guidedStart(reload);
+  const start = guidedStart();
   const charts = new IoCharts();
   const capacityHistory = new History((range) => get('/history/capacity', { range }));
   const capacityChart = new Chart({

@@ -118,30 +118,20 @@ export const editVolume = task(async (name) => {
 });
 
 /** @type {Task<[]>} */
-export const turnCompressionOn = task(async () => {
-  const { volumes, projects, classes } = await getAll('/volumes', '/projects', '/classes');
-  const plain = volumes.filter(({ encrypted, hold }) => !encrypted && !hold).map(({ name }) => name);
-  const targets = [
-    ...(plain.length ? [['volume', `The ${format.count(plain.length, 'existing volume')} without encryption`]] : []),
-    ...projects.map(({ name }) => [`project ${name}`, `Project ${name}, with its future volumes`]),
-    ...classes.map(({ name }) => [`class ${name}`, `Class ${name}, with its future volumes`]),
-  ];
-  return {
-    title: 'Turn compression on',
-    text: 'Data is compressed in the background, once it is no longer written. Systems and databases often take half the space.',
-    fields: [
-      field('For', select('target', targets, targets[0][0]), 'In Proxmox VE, give the storage this class or project.'),
-      effects(COMPRESSION_RISK, 'Encrypted volumes are not compressed.', 'You can turn it off at any time.'),
-    ],
-    submit: 'Turn on',
-    async run({ target }) {
-      const [kind, owner] = /** @type {[Kind | 'volume', string]} */ (target.split(' '));
-      for (const name of kind === 'volume' ? plain : [owner])
-        await request('PATCH', `${ROUTES[kind]}/{name}`, { name, properties: { compression: 'on' } });
-      return 'Turned compression on';
-    },
-  };
-});
+export const turnCompressionOn = task(() => ({
+  title: 'Turn compression on',
+  text: 'Data is compressed in the background, once it is no longer written. Systems and databases often take half the space.',
+  fields: effects(
+    'This applies to all present and future volumes, except the encrypted ones.',
+    COMPRESSION_RISK,
+    'You can turn it off at any time, also for a single volume.',
+  ),
+  submit: 'Turn on',
+  async run() {
+    await request('PUT', '/settings/{key}', { key: 'compression', value: 'on' });
+    return 'Turned compression on';
+  },
+}));
 
 /** @param {Api.PropertyField} property */
 const defaultOf = (property) => property.default_value;

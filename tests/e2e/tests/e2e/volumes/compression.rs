@@ -224,3 +224,26 @@ fn random_data_is_never_rewritten() -> Result<()> {
     check(&cluster, "random", &data)?;
     cluster.destroy()
 }
+
+#[test]
+fn the_setting_compresses_present_and_future_volumes_that_have_no_own_value() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).set("settle_time=1s").start()?;
+    cluster.create_volume("old", "4MiB")?;
+    cluster.create_volume("plain", "4MiB --set compression=off")?;
+    cluster.ctl("config set compression=on")?;
+    cluster.create_volume("new", "4MiB")?;
+
+    for volume in ["plain", "old", "new"] {
+        crate::safety::site::fill(&cluster, volume, &crate::compressible_bytes(4 << 20, 1))?;
+    }
+    for volume in ["old", "new"] {
+        wait_for_bytes(&cluster, volume, "saved_bytes", MIB..3 * MIB)?;
+    }
+    wait_for_bytes(&cluster, "plain", "saved_bytes", 0..1)?;
+
+    let properties = |volume: &str| cluster.ctl(&format!("volume show {volume} --properties"));
+    let is_on =
+        |text: String| text.lines().any(|line| line.split_whitespace().take(2).eq(["compression", "on"]));
+    assert!(is_on(properties("new")?) && !is_on(properties("plain")?));
+    cluster.destroy()
+}

@@ -7,12 +7,14 @@
 use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::setting_set::Setting;
 use crate::stored::{SettingSet, Settings};
 use errors::{ErrorCode, Failure};
 use proto::Span;
+use proto::compat::FeatureLevel;
 use proto::limits::{FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL};
 use proto::text::{format_ms, parse_duration, parse_size};
 use schema::event::EventKind;
@@ -22,13 +24,7 @@ use schema::v1::RebuildPace;
 
 const MS_PER_DAY: u64 = 86_400_000;
 const PACES: [RebuildPace; 3] = [RebuildPace::Gentle, RebuildPace::Balanced, RebuildPace::Urgent];
-/// The keys of the settings whose values are words.
-const AUTO_BALANCE: &str = "auto_balance";
-const HOLD_LEVEL: &str = "hold_level";
-const AUTO_VOTERS: &str = "auto_voters";
 const REBUILD_PACE: &str = "rebuild_pace";
-const REMOTE_NBD: &str = "remote_nbd";
-const TRASH_GIVES_WAY: &str = "trash_gives_way";
 /// The keys of the settings that are sizes, and their minimums and maximums in bytes.
 const BLOCK_MAP: &str = "block_map";
 const BLOCK_MAP_LIMITS: [u64; 2] = [64 << 10, 32 << 30];
@@ -36,6 +32,17 @@ const HISTORY_MEMORY: &str = "history_memory";
 const HISTORY_MEMORY_LIMITS: [u64; 2] = [64 << 10, 1 << 40];
 /// The value of `history_memory` with which it follows each host's memory. It is stored as 0.
 const AUTO: &str = "auto";
+
+/// The settings whose values are `on` and `off`.
+const SWITCHES: [fn(bool) -> Setting; 7] = [
+    Setting::AutoBalance,
+    Setting::AutoVoters,
+    Setting::Compression,
+    Setting::GuidedStart,
+    Setting::HoldLevel,
+    Setting::RemoteNbd,
+    Setting::TrashGivesWay,
+];
 
 /// A setting whose value is a number within a range.
 struct Numeric {
@@ -123,33 +130,16 @@ impl Setting {
             let pace = PACES.into_iter().find(|pace| pace.to_string() == value);
             return pace.map(|pace| Setting::RebuildPace(pace.into())).ok_or_else(bad_word);
         }
-        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, TRASH_GIVES_WAY, REMOTE_NBD].contains(&key) {
+        if let Some(switch) = SWITCHES.iter().find(|switch| switch(true).key() == key) {
             return match value {
-                "on" | "off" if key == AUTO_VOTERS => Ok(Setting::AutoVoters(value == "on")),
-                "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
-                "on" | "off" if key == TRASH_GIVES_WAY => Ok(Setting::TrashGivesWay(value == "on")),
-                "on" | "off" if key == REMOTE_NBD => Ok(Setting::RemoteNbd(value == "on")),
-                "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
+                "on" | "off" => Ok(switch(value == "on")),
                 _ => Err(bad_word()),
             };
         }
 
         let Some(numeric) = NUMERIC.iter().find(|numeric| numeric.key == key) else {
-            let known = NUMERIC
-                .iter()
-                .map(|numeric| numeric.key)
-                .chain([
-                    AUTO_BALANCE,
-                    AUTO_VOTERS,
-                    HOLD_LEVEL,
-                    REBUILD_PACE,
-                    TRASH_GIVES_WAY,
-                    BLOCK_MAP,
-                    HISTORY_MEMORY,
-                    REMOTE_NBD,
-                ])
-                .map(str::to_owned)
-                .collect();
+            let known =
+                Settings::default().all().into_iter().map(|setting| setting.key().to_owned()).collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         numeric.parse(value)
@@ -166,15 +156,17 @@ impl Setting {
             Setting::CriticalPercent(_) => "critical_percent",
             Setting::Scrub(_) => "scrub",
             Setting::SettleTime(_) => "settle_time",
-            Setting::AutoBalance(_) => AUTO_BALANCE,
-            Setting::HoldLevel(_) => HOLD_LEVEL,
-            Setting::AutoVoters(_) => AUTO_VOTERS,
+            Setting::AutoBalance(_) => "auto_balance",
+            Setting::HoldLevel(_) => "hold_level",
+            Setting::AutoVoters(_) => "auto_voters",
             Setting::OvercommitPercent(_) => "overcommit_percent",
             Setting::RebuildPace(_) => REBUILD_PACE,
-            Setting::TrashGivesWay(_) => TRASH_GIVES_WAY,
+            Setting::TrashGivesWay(_) => "trash_gives_way",
             Setting::BlockMap(_) => BLOCK_MAP,
             Setting::HistoryMemory(_) => HISTORY_MEMORY,
-            Setting::RemoteNbd(_) => REMOTE_NBD,
+            Setting::RemoteNbd(_) => "remote_nbd",
+            Setting::Compression(_) => "compression",
+            Setting::GuidedStart(_) => "guided_start",
         }
     }
 
@@ -194,6 +186,8 @@ impl Setting {
             | Setting::AutoVoters(on)
             | Setting::HoldLevel(on)
             | Setting::RemoteNbd(on)
+            | Setting::Compression(on)
+            | Setting::GuidedStart(on)
             | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
             Setting::RebuildPace(pace) => RebuildPace::try_from(pace).unwrap_or_default().to_string(),
             Setting::HistoryMemory(0) => AUTO.to_owned(),
@@ -245,6 +239,8 @@ impl Settings {
             Setting::BlockMap(bytes) => self.block_map = bytes,
             Setting::HistoryMemory(bytes) => self.history_memory = (bytes > 0).then_some(bytes),
             Setting::RemoteNbd(on) => self.remote_nbd = on,
+            Setting::Compression(on) => self.compression = Some(on),
+            Setting::GuidedStart(on) => self.guided_start = Some(on),
         }
         Ok(())
     }
@@ -269,6 +265,8 @@ impl Settings {
             Setting::HistoryMemory(self.history_memory.unwrap_or(0)),
             Setting::SettleTime(self.settle_time_ms()),
             Setting::RemoteNbd(self.remote_nbd),
+            Setting::Compression(self.compression()),
+            Setting::GuidedStart(self.guided_start()),
         ]
     }
 
@@ -325,10 +323,20 @@ impl Apply for SettingSet {
         HoldRule::Free
     }
 
+    fn level(&self) -> FeatureLevel {
+        match self.setting {
+            Some(Setting::Compression(_) | Setting::GuidedStart(_)) => FeatureLevel::V0_4,
+            _ => FeatureLevel::FIRST,
+        }
+    }
+
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let setting = self.setting.ok_or_else(|| invalid("the setting is missing"))?;
         state.settings.set(setting)?;
         state.record_change(Change::Settings);
+        if matches!(setting, Setting::Compression(_)) {
+            state.announce(Fact::DefaultCompressionChanged);
+        }
         state.log_event(
             at,
             EventKind::SettingChanged { key: setting.key().into(), value: setting.format_value() },

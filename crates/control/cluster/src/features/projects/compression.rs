@@ -11,11 +11,12 @@ use schema::properties::{Edits, Property, Value};
 use schema::refusal::AdminRefusal;
 use schema::rows::Owner;
 
-/// Returns whether the volume, its class or its project turns compression on.
+/// Returns whether the volume, its class or its project turns compression on, or else the cluster's setting.
 fn is_requested(state: &MetaState, volume: VolumeId) -> bool {
-    layers_of(state, volume)
-        .get(Property::Compression)
-        .is_some_and(|(value, _)| *value == Value::switch(true))
+    match layers_of(state, volume).get(Property::Compression) {
+        Some((value, _)) => *value == Value::switch(true),
+        None => state.settings().compression(),
+    }
 }
 
 /// Returns whether the volume inherits `compression=on`, which does not apply because it is encrypted.
@@ -39,6 +40,13 @@ pub(super) fn check_edits_of_encrypted(name: &str, edits: &Edits) -> Result<(), 
 pub(super) fn update(state: &mut MetaState, volume: VolumeId) {
     if state.any_volume(volume).is_some() {
         state.set_compression(volume, is_requested(state, volume));
+    }
+}
+
+/// Updates all volumes, including those in the trash.
+pub(super) fn update_all(state: &mut MetaState) {
+    for volume in Vec::from_iter(state.volumes().keys().chain(state.trash().keys()).copied()) {
+        update(state, volume);
     }
 }
 

@@ -151,6 +151,7 @@ impl Hooks for Reactions {
                 state.features.projects.surpluses.remove(&volume);
             }
             Fact::VolumeChanged(volume) => compression::update(state, volume),
+            Fact::DefaultCompressionChanged => compression::update_all(state),
             Fact::CompressionFound { volume, is_on } => compression::recover(state, volume, is_on),
             _ => {}
         }

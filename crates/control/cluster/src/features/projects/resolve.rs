@@ -181,6 +181,10 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
         let follows = || (property == Property::FollowAfter).then(|| default_follow_after(state, volume));
         let mut view = match layers.get(property).or_else(follows) {
             Some((value, source)) => property_view(property.key(), property.format(value), &source),
+            None if property == Property::Compression => {
+                let value = Value::switch(state.settings().compression());
+                property_view(property.key(), property.format(&value), &Source::Default)
+            }
             None => property_view(
                 property.key(),
                 property.spec().default.unwrap_or("none").into(),
