@@ -29,7 +29,7 @@ import * as shares from './pages/shares.js';
 import * as trash from './pages/trash.js';
 import * as volume from './pages/volume.js';
 import * as volumes from './pages/volumes.js';
-import { empty, failure, heading, icon, notice, tone } from './widgets.js';
+import { empty, failure, heading, icon, notice } from './widgets.js';
 
 const SECTIONS = {
   overview: 'Overview',
@@ -155,7 +155,7 @@ function content(warning) {
 
 /** Tells the user that the page is not live. */
 function banner() {
-  const { outage, cluster } = state.overview ?? {};
+  const { outage, impact, cluster } = state.overview ?? {};
   const age = cluster && `The figures below are from ${format.ago(cluster.time_ms)}.`;
   if (state.lostMs) {
     const others = (cluster?.metads ?? []).filter(
@@ -172,9 +172,9 @@ function banner() {
   if (!outage) return null;
   return notice(
     'error',
-    'The cluster has no quorum, or this metadata server is cut off',
-    outage.details ? `${outage.text}: ${outage.details}` : outage.text,
-    `What to do: ${outage.action}.`,
+    impact?.text ?? 'The cluster does not respond',
+    `${outage.text}, so the cluster has no quorum or this host is cut off.`,
+    format.sentence(`${outage.action}.`),
     age,
   );
 }
@@ -188,13 +188,13 @@ function sidebar() {
   const counter = (count, color) => count > 0 && h('span.counter', { class: color }, format.integer(count));
   /** @type {Record<string, Content>} */
   const counters = cluster && {
-    overview: counter(cluster.checks.length, tone(state.overview.health)),
+    overview: counter(cluster.checks.length, state.overview.impact?.is_serious ? 'error' : 'warn'),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
     backups: counter(
       cluster.checks.filter(({ code }) => /^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)).length,
       'warn',
     ),
-    hosts: counter(cluster.nodes - cluster.nodes_up, 'error'),
+    hosts: counter(cluster.nodes - cluster.nodes_up, 'warn'),
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
   /** @param {[string, Content]} entry */

@@ -1,6 +1,6 @@
 // The findings of the diagnosis, each cause with its effects and the button for its remedy.
 
-import { isAdmin, path } from './api.js';
+import { isAdmin, path, state } from './api.js';
 import { copyable } from './dialog.js';
 import { h } from './dom.js';
 import * as format from './format.js';
@@ -67,10 +67,12 @@ function pageFor({ code, repair }) {
 }
 
 /**
+ * Shows what has happened and what to do. The evidence is folded away.
  * @param {Finding} finding
  * @param {Finding[]} consequences
+ * @param {boolean} isWorst
  */
-function problem(finding, consequences) {
+function problem(finding, consequences, isWorst) {
   const {
     key,
     code,
@@ -85,7 +87,9 @@ function problem(finding, consequences) {
   } = finding;
   /** @param {Finding} finding */
   const isError = ({ severity }) => severity === 'error';
-  const level = [finding, ...consequences].some(isError) ? 'error' : 'warn';
+  // Red means that a guest or data is affected. A nearly full drive is an error, but affects neither yet.
+  const isCulprit = isWorst || [finding, ...consequences].some(isError);
+  const level = isCulprit && state.overview?.impact?.is_serious ? 'error' : 'warn';
   const shown = consequences
     .slice(0, EFFECTS_SHOWN)
     .map((one) => (isError(one) ? `${one.summary} (${one.remedy})` : one.summary));
@@ -96,6 +100,7 @@ function problem(finding, consequences) {
    */
   const line = (label, content) => content && h('p', `${label}: `, withManualLinks(content));
   const button = REPAIRS[repair?.kind]?.(repair);
+  const isWorthRunning = command && command !== `blockctl explain ${code}`;
   return h(
     'li',
     { key, class: level },
@@ -103,18 +108,19 @@ function problem(finding, consequences) {
     h(
       'div',
       h('strong', format.sentence(summary)),
-      line('Cause', cause),
-      line('Effects', shown.join('; ')),
-      line('Plan', plan),
-      line('Fix', remedy),
-      !button && command && [h('p', `Run on ${host ?? 'a host'}:`), copyable(command)],
+      h('p.remedy', withManualLinks(format.sentence(remedy))),
+      !button && isWorthRunning && [host && h('p', `Run on ${host}:`), copyable(command)],
       h('div.controls', { key: 'remedy' }, button || pageFor(finding)),
+      h(
+        'details',
+        h('summary', 'Details'),
+        line('Cause', cause),
+        line('Effects', shown.join('; ')),
+        line('Meanwhile', plan),
+        line('Code', h('code.code', { title: `blockctl explain ${code}` }, code)),
+      ),
     ),
-    h(
-      'div.meta',
-      since && h('span', `for ${format.since(since)}`),
-      h('code.code', { title: `blockctl explain ${code}` }, code),
-    ),
+    since && h('div.meta', `for ${format.since(since)}`),
   );
 }
 
@@ -128,10 +134,11 @@ export function problemList(findings) {
   const causes = findings.filter((one) => !findings.some((other) => follows(one, other)));
   return h(
     'ul.checks',
-    causes.map((cause) =>
+    causes.map((cause, index) =>
       problem(
         cause,
         findings.filter((one) => follows(one, cause)),
+        index === 0,
       ),
     ),
   );

@@ -22,16 +22,10 @@ import {
   segments,
   spaceBar,
   table,
-  tone,
   volumeLink,
 } from '../widgets.js';
 import { eventTable } from './events.js';
 
-const HEADLINES = {
-  HEALTH_OK: 'The cluster is healthy',
-  HEALTH_WARN: 'The cluster needs attention',
-  HEALTH_ERR: 'The cluster has a serious problem',
-};
 /** @type {Api.HistoryRange[]} */
 const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
 /** The capacity chart starts with the longest range that has this many points. */
@@ -114,55 +108,66 @@ function protection(summary) {
   return h('p', h('a', { href: '#/guests' }, lines[0]), ' ', lines.slice(1).join(' '));
 }
 
-/** @param {Overview} overview */
-function health({ health: level, cluster }) {
+/** @param {Cluster} cluster */
+function tallies(cluster) {
   const voters = cluster.metads.filter((metad) => metad.voter);
   /**
    * @param {string} label
    * @param {string} page
-   * @param {number} good
-   * @param {number} all
-   * @param {string} word
+   * @param {...Content} figure
    */
-  const tally = (label, page, good, all, word) =>
-    h(
-      'a.tally',
-      { href: `#/${page}` },
-      h('span', label),
-      h(
-        'strong',
-        { class: good < all && 'short' },
-        format.integer(good),
-        h('small', good < all ? ` of ${format.integer(all)} ${word}` : all > 0 && ` ${word}`),
-      ),
-    );
+  const tally = (label, page, ...figure) => h('a.tally', { href: `#/${page}` }, h('span', label), h('strong', figure));
+  /**
+   * @param {number} up
+   * @param {number} all
+   */
+  const share = (up, all) => [
+    format.integer(up),
+    h('small', up < all ? ` of ${format.integer(all)} up` : all > 0 && ' up'),
+  ];
+  return h(
+    'div.tallies',
+    tally('Volumes', 'volumes', format.integer(cluster.volumes)),
+    tally('Hosts', 'hosts', share(cluster.nodes_up, cluster.nodes)),
+    tally('Drives', 'hosts', share(cluster.drives_up, cluster.drives)),
+    tally('Metadata servers', 'hosts', share(voters.filter((metad) => metad.up).length, voters.length)),
+  );
+}
+
+/**
+ * Bad news begins with what the guests notice. Each problem follows with its remedy, and the figures come last.
+ * @param {Overview} overview
+ */
+function health({ impact, cluster }) {
   const { resync_left_bytes: left, resync_rate: rate } = cluster;
   const redundancy = cluster.survives_one_node
     ? 'All data stays available if any one host fails.'
     : 'The loss of a host could make data or metadata unavailable.';
   const resync =
     left > 0 && ` Resync: ${format.bytes(left)} left${rate ? `, about ${format.duration(left / rate)}` : ''}.`;
+  const outlook = [h('p', redundancy, resync), protection(cluster.protection)];
+  /**
+   * @param {string} color
+   * @param {string} headline
+   * @param {Content} lines
+   */
+  const verdict = (color, headline, lines) => [
+    h('span.emblem', { class: color }, icon(color)),
+    h('div.verdict', h('h2', { 'aria-live': 'polite' }, headline), lines),
+  ];
+
+  if (cluster.checks.length === 0) {
+    const summary = h('div.summary', verdict('ok', 'The cluster is healthy', outlook), tallies(cluster));
+    return h('section.card.health', { key: 'health' }, summary);
+  }
+  // A leader that runs 0.3.0 does not know the impact.
+  const headline = impact?.text ?? 'The cluster needs attention';
   return h(
     'section.card.health',
     { key: 'health' },
-    h(
-      'div.summary',
-      h('span.emblem', { class: tone(level) }, icon(tone(level))),
-      h(
-        'div.verdict',
-        h('h2', { 'aria-live': 'polite' }, HEADLINES[level]),
-        h('p', redundancy, resync),
-        protection(cluster.protection),
-      ),
-      h(
-        'div.tallies',
-        tally('Volumes', 'volumes', cluster.volumes - cluster.volumes_unhealthy, cluster.volumes, 'healthy'),
-        tally('Hosts', 'hosts', cluster.nodes_up, cluster.nodes, 'up'),
-        tally('Drives', 'hosts', cluster.drives_up, cluster.drives, 'up'),
-        tally('Metadata servers', 'hosts', voters.filter((metad) => metad.up).length, voters.length, 'up'),
-      ),
-    ),
-    cluster.checks.length > 0 && problemList(findingsOf(cluster)),
+    h('div.summary', verdict(impact?.is_serious ? 'error' : 'warn', headline, null)),
+    problemList(findingsOf(cluster)),
+    h('div.summary.figures', h('div.verdict', outlook), tallies(cluster)),
   );
 }
 

@@ -542,7 +542,8 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
 
     let drive = format!("drives/{}", cluster.json("drive list")?.string("drives/0/id")?);
     tour(browser, "busy", &["volumes/web", "volumes", "hosts", "hosts/n1", &drive, "events", "overview"])?;
-    browser.wait_for(&format!("//li[.//code='HOST_DOWN'][contains(., '{victim}')]"))?;
+    browser.wait_for("//div[span[contains(@class, 'emblem warn')]]//h2[.='Your guests keep running.']")?;
+    browser.wait_for(&format!("//li[.//strong='Host {victim} is down']"))?;
     guest.stop()?;
     cluster.start(&victim)?;
     browser.wait_for("//h2[.='The cluster is healthy']")?;
@@ -630,7 +631,7 @@ fn lose_the_metads(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<
     browser.wait_for("//*[@role='alert'][contains(., 'no quorum')]")?;
     screenshot(browser, "no-quorum")?;
     cluster.start(&others)?;
-    browser.wait_for("//main[not(.//*[@role='alert'])]//h2[starts-with(., 'The cluster')]")?;
+    browser.wait_for("//main[not(.//*[@role='alert'])]//section[contains(@class, 'health')]")?;
     cluster.kill(&own)?;
     browser.wait_for("//*[@role='alert'][contains(., 'connection to the cluster is lost')]")?;
     screenshot(browser, "no-connection")
