@@ -31,25 +31,52 @@ import * as volume from './pages/volume.js';
 import * as volumes from './pages/volumes.js';
 import { empty, failure, heading, icon, notice } from './widgets.js';
 
-const SECTIONS = {
-  overview: 'Overview',
-  guests: 'Guests',
-  plans: 'Plans',
-  volumes: 'Volumes',
-  shares: 'Shares',
-  backups: 'Backups',
-  projects: ['Projects', h('span.wide', ' and pools')],
-  hosts: ['Hosts', h('span.wide', ' and drives')],
-  jobs: 'Jobs',
-  events: 'Events',
-  trash: 'Trash',
-  doctor: 'Doctor',
-  settings: 'Settings',
-};
+/**
+ * The entries of the menu, each with the addresses and the titles of its pages. An entry opens its first page, and
+ * shows the others as tabs.
+ * @type {{ label: string, pages: [string, string][] }[]}
+ */
+const MENU = [
+  {
+    label: 'Overview',
+    pages: [
+      ['overview', 'Overview'],
+      ['doctor', 'Doctor'],
+    ],
+  },
+  {
+    label: 'Guests',
+    pages: [
+      ['guests', 'Guests'],
+      ['plans', 'Plans'],
+      ['backups', 'Backups'],
+      ['trash', 'Trash'],
+    ],
+  },
+  {
+    label: 'Volumes',
+    pages: [
+      ['volumes', 'Volumes'],
+      ['projects', 'Projects and pools'],
+    ],
+  },
+  { label: 'Shares', pages: [['shares', 'Shares']] },
+  { label: 'Hosts', pages: [['hosts', 'Hosts and drives']] },
+  {
+    label: 'Activity',
+    pages: [
+      ['jobs', 'Jobs'],
+      ['events', 'Events'],
+    ],
+  },
+  { label: 'Settings', pages: [['settings', 'Settings']] },
+];
 /** The sections for the members of a project. The others describe the whole cluster. */
 const PROJECT_SECTIONS = ['overview', 'guests', 'plans', 'volumes', 'shares', 'backups', 'jobs', 'trash'];
 /** @param {string} section */
 const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
+/** @param {(typeof MENU)[number]} entry */
+const isCurrent = ({ pages }) => pages.some(([section]) => section === current.section);
 /**
  * The module for each address. A final slash stands for a name.
  * @type {Map<string, PageModule>}
@@ -139,7 +166,17 @@ function draw() {
   const warning = banner();
   const skip = h('button.skip', { onclick: () => root.querySelector('main').focus() }, 'Skip to the content');
   const page = h('div.page', { key: current.address, class: warning && 'outdated' }, content(warning));
-  patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, page));
+  patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, tabs(), page));
+}
+
+/** Links to the pages of the current entry of the menu. The page of a single object links to its parent instead. */
+function tabs() {
+  const pages = MENU.find(isCurrent).pages.filter(([section]) => isOffered(section));
+  /** @param {[string, string]} page */
+  const tab = ([section, title]) =>
+    h('a', { href: `#/${section}`, 'aria-current': section === current.section && 'page' }, title);
+  const isOfObject = /^#\/[^/]+\/./.test(current.address);
+  return pages.length > 1 && !isOfObject && h('div.tabs', { role: 'navigation', 'aria-label': 'Tabs' }, pages.map(tab));
 }
 
 /** @param {Content} warning */
@@ -190,23 +227,19 @@ function sidebar() {
   const counters = cluster && {
     overview: counter(cluster.checks.length, state.overview.impact?.is_serious ? 'error' : 'warn'),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
-    backups: counter(
+    guests: counter(
       cluster.checks.filter(({ code }) => /^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)).length,
       'warn',
     ),
     hosts: counter(cluster.nodes - cluster.nodes_up, 'warn'),
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
-  /** @param {[string, Content]} entry */
-  const link = ([section, label]) =>
-    isOffered(section) &&
-    h(
-      'a',
-      { href: `#/${section}`, 'aria-current': section === current.section && 'page' },
-      icon(section),
-      h('span.label', label),
-      counters?.[section],
-    );
+  /** @param {(typeof MENU)[number]} entry */
+  const link = (entry) => {
+    const [[section]] = entry.pages;
+    const attributes = { href: `#/${section}`, 'aria-current': isCurrent(entry) && 'page' };
+    return isOffered(section) && h('a', attributes, icon(section), h('span.label', entry.label), counters?.[section]);
+  };
   /**
    * @param {string} symbol
    * @param {string} label
@@ -224,7 +257,7 @@ function sidebar() {
     h(
       'nav',
       { 'aria-label': 'Pages' },
-      Object.entries(SECTIONS).map(link),
+      MENU.map(link),
       h('a', { href: 'docs/', target: '_blank' }, icon('manual'), h('span.label', 'Manual')),
     ),
     h(

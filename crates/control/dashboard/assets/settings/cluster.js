@@ -37,6 +37,18 @@ const COLUMNS = [
   actionColumn((setting) => adminAction('Change', () => edit(setting), 'small')),
 ];
 
+/** The settings that an administrator changes only when a guide or a problem says so. */
+const ADVANCED = new Set([
+  'auto_voters',
+  'block_map',
+  'history_memory',
+  'hold_level',
+  'node_dead',
+  'remote_nbd',
+  'settle_time',
+  'trash_gives_way',
+]);
+
 export function open() {
   /** @type {Setting[]} */
   let rows;
@@ -45,10 +57,16 @@ export function open() {
       const [forms, { settings }] = await Promise.all([get('/forms'), get('/settings')]);
       rows = forms.settings.filter(({ key }) => key in settings).map((row) => ({ ...row, value: settings[row.key] }));
     }),
-    view: () =>
-      h(
-        'section.card',
-        table(COLUMNS, rows, ({ key }) => key),
-      ),
+    view() {
+      /** @param {boolean} isAdvanced */
+      const list = (isAdvanced) => {
+        const shown = rows.filter(({ key }) => ADVANCED.has(key) === isAdvanced);
+        return h(
+          'section.card',
+          table(COLUMNS, shown, ({ key }) => key),
+        );
+      };
+      return [list(false), h('details', h('summary', 'Advanced'), list(true))];
+    },
   };
 }

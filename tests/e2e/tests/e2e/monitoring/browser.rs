@@ -216,7 +216,8 @@ fn a_browser_recovers_a_lost_site_from_its_kit() -> Result<()> {
     let browser = Browser::start(&new)?;
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
-    browser.click("//nav/a[contains(., 'Backups')]")?;
+    browser.click("//nav/a[contains(., 'Guests')]")?;
+    browser.click("//div[@class='tabs']/a[.='Backups']")?;
     browser.click("//main//button[.='Recover from a kit']")?;
     browser.upload("//dialog//input[@type='file']", &old.path("kit"))?;
     browser.fill("//dialog//input[@name='passphrase']", &format!("{PASSPHRASE}{ENTER}"))?;
@@ -557,11 +558,12 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
 }
 
 fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
-    let links = browser.evaluate("document.querySelectorAll('nav a:not([target])').length")?;
-    ensure!(links == SECTIONS.len(), "the navigation has {links} pages");
+    let links = browser.evaluate("document.querySelectorAll('nav a').length")?;
+    ensure!(links == 8, "the menu has {links} entries");
     cluster.ctl("project create lab quota=2TiB class=standard")?;
     cluster.ctl("pool create fast")?;
-    browser.click("//nav/a[contains(., 'Projects')]")?;
+    browser.click("//nav/a[contains(., 'Volumes')]")?;
+    browser.click("//div[@class='tabs']/a[.='Projects and pools']")?;
     browser.click("//td/a[.='lab']")?;
     browser.click("//main//header//button[.='Create volume']")?;
     browser.fill("//dialog//input[@name='size']", "0.125")?;
