@@ -12,6 +12,9 @@ use proto::text::format_minute;
 pub struct Timeline {
     /// Name of a guest or of one disk, or the number or name of a guest in Proxmox VE. It need not exist any more.
     guest: Option<String>,
+    /// Also list the snapshots that blockd has taken for its own use, such as the base of the next backup.
+    #[arg(long, requires = "guest")]
+    all: bool,
 }
 
 impl Timeline {
@@ -22,9 +25,11 @@ impl Timeline {
             return Ok(Output::new("timeline.guests/1", json::of(&listed), guests_text(&listed.guests)));
         };
         let name = crate::guests::resolve(&control, &name).await?;
-        let timeline =
+        let mut timeline =
             control.call(v1::ShowTimelineRequest { name: name.clone() }, Rpc::show_timeline).await?;
-        Ok(Output::new("timeline.points/1", json::of(&timeline), points_text(&name, &timeline)))
+        let json = json::of(&timeline);
+        timeline.points.retain(|point| self.all || !point.is_internal);
+        Ok(Output::new("timeline.points/1", json, points_text(&name, &timeline)))
     }
 }
 

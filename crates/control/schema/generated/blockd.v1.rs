@@ -11411,6 +11411,9 @@ pub struct TimelinePoint {
     /// Whether it is a damaged backup, whose sound parts `skip_damaged` restores.
     #[prost(bool, tag = "14")]
     pub damaged: bool,
+    /// Whether it is a snapshot that blockd has taken for its own use, such as the base of the next backup.
+    #[prost(bool, tag = "15")]
+    pub is_internal: bool,
 }
 impl ::prost::Name for TimelinePoint {
     const NAME: &'static str = "TimelinePoint";

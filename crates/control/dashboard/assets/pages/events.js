@@ -27,9 +27,22 @@ const COLUMNS = [
  */
 export const eventTable = (events) => table(COLUMNS, events.toReversed(), (event) => event.number);
 
+/**
+ * Returns whether the cluster has done something ordinary by itself, such as attaching a volume.
+ * @param {Api.Event} event
+ */
+export const isRoutine = ({ severity, caller }) => severity === 'info' && !caller;
+
+/** @type {[string, string, (event: Api.Event) => boolean][]} */
+const FILTERS = [
+  ['notable', 'Changes and problems', (event) => !isRoutine(event)],
+  ['problems', 'Problems', ({ severity }) => severity !== 'info'],
+  ['all', 'All', () => true],
+];
+
 /** @param {PageContext} context */
 export function open({ reload }) {
-  const selection = { search: '', onlyProblems: false, limit: PAGE_SIZE };
+  const selection = { search: '', filter: 'notable', limit: PAGE_SIZE };
   /** @type {Api.Event[]} */
   let events = [];
 
@@ -46,10 +59,10 @@ export function open({ reload }) {
   }
 
   function view() {
-    const { search, onlyProblems, limit } = selection;
+    const { search, filter, limit } = selection;
+    const [, , isShown] = FILTERS.find(([name]) => name === filter);
     /** @param {Api.Event} event */
-    const matches = ({ text, caller, severity }) =>
-      (!onlyProblems || severity !== 'info') && `${text} ${caller ?? ''}`.toLowerCase().includes(search);
+    const matches = (event) => isShown(event) && `${event.text} ${event.caller ?? ''}`.toLowerCase().includes(search);
     const found = events.filter(matches);
     const more =
       found.length > limit && h('button', { onclick: () => select({ limit: limit + PAGE_SIZE }) }, 'Show older events');
@@ -60,15 +73,7 @@ export function open({ reload }) {
         h(
           'header',
           searchBox('Search events', '', (text) => select({ search: text.toLowerCase() })),
-          segments(
-            'Severity',
-            [
-              [false, 'All'],
-              [true, 'Warnings and errors'],
-            ],
-            onlyProblems,
-            (value) => select({ onlyProblems: value }),
-          ),
+          segments('Kind of event', FILTERS, filter, (name) => select({ filter: name })),
         ),
         found.length
           ? [eventTable(found.slice(-limit)), h('footer', muted(format.count(found.length, 'event')), more)]

@@ -114,7 +114,7 @@ export function open({ name, reload }) {
   }
 
   function timelineCard() {
-    const points = timeline.points.filter(({ kind }) => !filter || kind === filter);
+    const points = timeline.points.filter((point) => (filter ? point.kind === filter : !point.is_internal));
     return card(
       'Timeline',
       segments('Kind of point', FILTERS, filter, choose),

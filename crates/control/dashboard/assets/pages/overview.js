@@ -24,13 +24,15 @@ import {
   table,
   volumeLink,
 } from '../widgets.js';
-import { eventTable } from './events.js';
+import { eventTable, isRoutine } from './events.js';
 
 /** @type {Api.HistoryRange[]} */
 const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
 /** The capacity chart starts with the longest range that has this many points. */
 const POINTS_MIN = 24;
 const EVENTS_SHOWN = 6;
+/** Most events are routine, so this many are fetched to find those that are shown. */
+const EVENTS_FETCHED = 200;
 
 /** @param {PageContext} context */
 export function open({ reload }) {
@@ -67,7 +69,7 @@ export function open({ reload }) {
   async function loadEvents() {
     const { outage, cluster } = state.overview;
     if (!outage && events.at(-1)?.number !== cluster.last_event)
-      ({ events } = await get('/events', { limit: EVENTS_SHOWN }));
+      ({ events } = await get('/events', { limit: EVENTS_FETCHED }));
   }
 
   function view() {
@@ -76,6 +78,7 @@ export function open({ reload }) {
       capacityRange = range;
       reload();
     });
+    const latest = events.filter((event) => !isRoutine(event)).slice(-EVENTS_SHOWN);
     return [
       heading({ title: 'Overview' }, charts.rangePicker(reload)),
       !outage && health(state.overview),
@@ -86,7 +89,7 @@ export function open({ reload }) {
         card('Capacity', picker, capacity(cluster.capacity, capacityChart.view(capacityData))),
         card('Busiest volumes', h('a', { href: '#/volumes' }, 'All volumes'), busiest(cluster)),
       ),
-      events.length > 0 && card('Latest events', h('a', { href: '#/events' }, 'All events'), eventTable(events)),
+      latest.length > 0 && card('Latest events', h('a', { href: '#/events' }, 'All events'), eventTable(latest)),
     ];
   }
 

@@ -248,6 +248,8 @@ impl<'a> Finder<'a> {
             let mut point = Point::new(kind, format!("@{}", first.name), first.created_ms, disks);
             point.shown.frozen =
                 rows.iter().any(|row| row.marks.as_ref().is_some_and(|marks| marks.quiesced));
+            point.shown.is_internal =
+                matches!(first.purpose(), SnapshotPurpose::Backup | SnapshotPurpose::ForkPoint);
             point.is_standby = first.purpose() == SnapshotPurpose::Standby;
             if let Some(backup) = self.backup_in(first).filter(|_| point.is_standby) {
                 point.shown.taken_ms = backup.taken_ms;
