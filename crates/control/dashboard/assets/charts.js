@@ -20,10 +20,11 @@ import { segments } from './widgets.js';
  * @property {number} floor
  * @property {boolean} [binary]
  * @property {string} [group]
+ * @property {(ms: number) => void} [onpick] Receives the time of the value on which the user has clicked.
  */
 
 const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
-const RANGE_LABELS = { live: 'Live', hour: 'Hour', day: 'Day', month: 'Month', year: 'Year' };
+const RANGE_LABELS = { live: 'Live', hour: 'Hour', day: 'Day', month: 'Month', year: 'Year', minutes: 'Minutes' };
 
 /**
  * @param {Api.HistoryRange[]} ranges
@@ -78,6 +79,10 @@ export class Chart {
   constructor(options) {
     this.#options = options;
     this.#observer.observe(this.#canvas);
+    this.#canvas.addEventListener('click', () => {
+      const ms = this.#history?.time_ms[this.#plot?.cursor.idx];
+      if (ms) options.onpick?.(ms);
+    });
   }
 
   /** @param {Times & Record<Field, number[]>} history */

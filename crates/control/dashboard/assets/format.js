@@ -94,6 +94,9 @@ export function timestamp(ms) {
 /** @param {number} ms */
 export const minute = (ms) => timestamp(ms).slice(0, 16);
 
+/** Returns the name of the browser's time zone, such as `Europe/Berlin`. */
+export const zone = () => Intl.DateTimeFormat().resolvedOptions().timeZone;
+
 /**
  * Names a clone or a parent, with a remark if it is not the volume that now has its name.
  * @param {Api.Relative} relative

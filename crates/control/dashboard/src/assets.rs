@@ -25,6 +25,7 @@ const FILES: &[(&str, &[u8])] = files![
     "index.html",
     "logo.svg",
     "main.js",
+    "moment.js",
     "pages/backups.js",
     "pages/doctor.js",
     "pages/events.js",

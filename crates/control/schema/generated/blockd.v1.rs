@@ -15677,6 +15677,8 @@ pub enum HistoryRange {
     Month = 4,
     /// One year. Only the capacity is kept for so long.
     Year = 5,
+    /// Two days, in steps of a minute. Only the bytes that were written to a volume are kept in such detail.
+    Minutes = 6,
 }
 impl HistoryRange {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -15691,6 +15693,7 @@ impl HistoryRange {
             Self::Day => "HISTORY_RANGE_DAY",
             Self::Month => "HISTORY_RANGE_MONTH",
             Self::Year => "HISTORY_RANGE_YEAR",
+            Self::Minutes => "HISTORY_RANGE_MINUTES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -15702,6 +15705,7 @@ impl HistoryRange {
             "HISTORY_RANGE_DAY" => Some(Self::Day),
             "HISTORY_RANGE_MONTH" => Some(Self::Month),
             "HISTORY_RANGE_YEAR" => Some(Self::Year),
+            "HISTORY_RANGE_MINUTES" => Some(Self::Minutes),
             _ => None,
         }
     }

@@ -3,6 +3,7 @@
 import { get, onRevision } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { momentFinder } from '../moment.js';
 import { backUpGuest, snapshotGuest, unprotectedNotice } from '../tasks/guests.js';
 import { protectGuests, targetText } from '../tasks/plans.js';
 import { pointName, pointTime, restoreGuest } from '../tasks/restore.js';
@@ -92,6 +93,7 @@ export function open({ name, reload }) {
   let timeline;
   let filter = '';
   let limit = SHOWN_AT_FIRST;
+  const finder = momentFinder(reload, (point, minuteMs) => restoreGuest(name, timeline.guest, point, minuteMs));
 
   /** @param {Api.TimelinePoint} point */
   const restoreButton = (point) => action('Restore', () => restoreGuest(name, timeline.guest, point), 'small');
@@ -146,13 +148,20 @@ export function open({ name, reload }) {
         problems.length > 0 && notice('warn', 'This guest needs attention', ...problems),
       ),
       exists && h('section.card.properties', properties(guest)),
+      exists && timeline.points.length > 0 && finder.view(timeline.points),
       timelineCard(),
       exists && card('Disks', null, disks),
     ];
   }
 
-  const load = onRevision(async () => {
+  const loadTimeline = onRevision(async () => {
     timeline = await get('/guests/{name}/timeline', { name });
   });
-  return { title: name, needsLeader: true, load, view };
+
+  async function load() {
+    await loadTimeline();
+    if (timeline.guest.state !== 'absent') await finder.load(timeline.guest.disks);
+  }
+
+  return { title: name, needsLeader: true, load, view, close: finder.close };
 }

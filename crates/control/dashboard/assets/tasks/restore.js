@@ -55,10 +55,11 @@ export function pointName({ kind, id, repository }) {
 
 /**
  * @param {Api.TimelinePoint} range
+ * @param {number} proposedMs
  * @param {Values} values
  */
-function minuteSlider({ first_ms: first, taken_ms: last }, values) {
-  const ms = Number(values.minute) * MINUTE_MS || last;
+function minuteSlider({ first_ms: first, taken_ms: last }, proposedMs, values) {
+  const ms = Number(values.minute) * MINUTE_MS || proposedMs;
   const local = format.minute(ms);
   /**
    * A day has more minutes than the slider has pixels.
@@ -74,11 +75,11 @@ function minuteSlider({ first_ms: first, taken_ms: last }, values) {
     };
     return h('button.small', { type: 'button', onclick }, label);
   };
-  const limits = { min: first / MINUTE_MS, max: last / MINUTE_MS, value: last / MINUTE_MS };
+  const limits = { min: first / MINUTE_MS, max: last / MINUTE_MS, value: proposedMs / MINUTE_MS };
   return h(
     'div.timeline',
     { key: 'timeline' },
-    h('p', h('strong', local), muted(` ${format.ago(ms)} (${minuteId(ms)})`)),
+    h('p', h('strong', local), muted(` ${format.zone()}, ${format.ago(ms)}`)),
     h('input', { type: 'range', name: 'minute', ...limits, 'aria-label': 'Minute', 'aria-valuetext': local }),
     h('div.ends', step('A minute earlier', -1), step('A minute later', 1)),
   );
@@ -152,10 +153,10 @@ function configurationFields(values) {
 }
 
 /**
- * `name` is that of the guest, or of one of its disks.
- * @type {Task<[name: string, Api.GuestSummary, Api.TimelinePoint]>}
+ * `name` is that of the guest, or of one of its disks. For a range of minutes, the dialog proposes `minuteMs`.
+ * @type {Task<[name: string, guest: Api.GuestSummary, point: Api.TimelinePoint, minuteMs?: number]>}
  */
-export const restoreGuest = task((name, guest, point) => {
+export const restoreGuest = task((name, guest, point, minuteMs = point.taken_ms) => {
   const exists = guest.state !== 'absent';
   const modes = [['copy', 'As a new guest']];
   if (!point.other_guest) modes.push(['in-place', exists ? `In place of ${name}` : 'Under its old name']);
@@ -189,7 +190,7 @@ export const restoreGuest = task((name, guest, point) => {
     title: `Restore ${name}`,
     text: `${pointName(point)}, ${pointTime(point)}`,
     fields: (values) => [
-      isRange(point) && minuteSlider(point, values),
+      isRange(point) && minuteSlider(point, minuteMs, values),
       field('Restore it', select('mode', modes, proposed)),
       isCopy(values) ? copyFields(values) : exists && replacementFields(values),
       point.has_configuration && configurationFields(values),

@@ -3,6 +3,7 @@
 //! Time is divided into slots of a fixed length per [`Range`]. A slot holds the sum of the samples that fell into it,
 //! and a query divides by their number. An idle volume is absent from the samples, and therefore costs nothing.
 
+use super::writes::Writes;
 use errors::health_codes;
 use grpc::v1::{ClusterSample, Drive, IoRates};
 use proto::limits::HISTORY_SHORTEN_PERCENT;
@@ -190,13 +191,19 @@ pub struct History {
     capacity: Series<[f64; 4]>,
     /// For each drive, the number of samples and the sum of its history memory in bytes.
     history_memory: BTreeMap<u64, Series<[f64; 2]>>,
+    /// In the file, this follows the other fields. Version 0.3.0 ignores it there, and writes a file without it.
+    #[serde(skip)]
+    writes: Writes,
 }
 
 impl History {
     /// Reads the history from metad's state directory. It is empty if the file is missing or damaged.
     #[must_use]
     pub fn load(dir: &Path) -> History {
-        let decode = |bytes: Vec<u8>| postcard::from_bytes(&bytes).map_err(io::Error::other);
+        let decode = |bytes: Vec<u8>| {
+            let (history, rest) = postcard::take_from_bytes(&bytes).map_err(io::Error::other)?;
+            Ok(History { writes: postcard::from_bytes(rest).unwrap_or_default(), ..history })
+        };
         std::fs::read(dir.join(FILE)).and_then(decode).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, file = FILE, "cannot read the history from state_dir; starting a new one");
@@ -207,8 +214,14 @@ impl History {
 
     /// Returns a function that writes the present contents to metad's state directory.
     pub fn saver(&self) -> impl FnOnce(&Path) -> io::Result<()> + use<> {
-        let bytes = postcard::to_vec(self).map_err(io::Error::other);
+        let bytes = postcard::to_vec(&(self, &self.writes)).map_err(io::Error::other);
         move |dir| os::files::replace(dir, FILE, bytes?)
+    }
+
+    /// Returns the writes of each minute.
+    #[must_use]
+    pub fn writes(&self) -> &Writes {
+        &self.writes
     }
 
     /// Adds a sample.
@@ -224,6 +237,7 @@ impl History {
             self.forget_idle(secs);
         }
         self.last_secs = secs;
+        self.writes.record(sample);
         self.samples.add(IO_RANGES, secs, |count| *count += 1.0);
         self.add_io(Subject::Cluster, secs, sample.io);
         let nodes = || sample.nodes.iter().filter_map(|sample| Some((sample.node.as_ref()?, sample)));

@@ -15,6 +15,7 @@ pub mod history;
 mod journal;
 pub mod metrics;
 mod telemetry;
+pub mod writes;
 
 pub use collector::{LocalMetad, Monitor, View};
 pub use telemetry::Telemetry;

@@ -28,7 +28,7 @@ pub async fn answer(
         "ShowVolumeHistory" => json::of(&history::of_volume(app, caller, typed(request)?).await?),
         "DescribeForms" => json::of(&forms::describe()),
         "PreviewSchedule" => json::of(&forms::preview_schedule(typed(request)?)?),
-        "ShowCapacityHistory" => json::of(&history::capacity(app, typed(request)?)),
+        "ShowCapacityHistory" => json::of(&history::capacity(app, typed(request)?)?),
         "SearchVolumes" => json::of(&volumes::search(app, caller, typed(request)?).await?),
         _ => unreachable!("a test makes every call, and {name} has no handler"),
     })

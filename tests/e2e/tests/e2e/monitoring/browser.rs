@@ -400,8 +400,17 @@ fn rewind_a_guest(cluster: &Cluster, browser: &Browser, guest: &str) -> Result<(
     }
     cluster.ctl(&format!("plan set shop --for guest:{guest} --rewind 1h"))?;
 
-    // The dialog proposes the latest minute, so it is opened before the disks change.
-    eventually(200, || press_restore(browser, "Rewind to a minute"))?;
+    // A time in the future leads to the latest minute, so the dialog is opened before the disks change.
+    eventually(200, || {
+        browser.wait_for("//section[header/h2='Timeline']//tr[contains(., 'Rewind to a minute')]")
+    })?;
+    browser.evaluate(
+        "Object.assign(document.querySelector('[name=moment]'), {value: '2999-01-01T00:00'}) \
+         .dispatchEvent(new Event('input'))",
+    )?;
+    browser.wait_for("//section[header/h2='Find the moment']//span[contains(., 'Written per minute')]")?;
+    screenshot(browser, "moment")?;
+    browser.click("//section[header/h2='Find the moment']//button[starts-with(., 'Restore')]")?;
     browser.click(IN_PLACE)?;
     cluster.ctl("volume label vm-100-disk-0 pve.state=hibernated")?;
     browser.fill("//dialog//input[@name='confirm']", &format!("{guest}{ENTER}"))?;
