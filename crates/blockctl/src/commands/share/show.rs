@@ -29,7 +29,7 @@ pub fn format_list(listed: &v1::Shares) -> Output {
     lines.extend(troubled.map(|share| format!("Share {}: {}", share.name, share.problem)));
     let (able, unable): (Vec<_>, Vec<_>) = servers.iter().partition(|host| host.problem.is_empty());
     lines.push(if servers.is_empty() {
-        "No host can serve shares. Run `apt install blockd-share` on the storage hosts".to_owned()
+        "No host can serve shares. Install the package blockd-share on the storage hosts".to_owned()
     } else if able.is_empty() {
         "No host can serve shares".to_owned()
     } else {
@@ -128,6 +128,6 @@ mod tests {
             text.ends_with("serve shares: n1\nHost n2 cannot serve shares: ganesha is missing"),
             "{text}"
         );
-        assert!(format_list(&v1::Shares::default()).text.contains("apt install blockd-share"));
+        assert!(format_list(&v1::Shares::default()).text.contains("package blockd-share"));
     }
 }

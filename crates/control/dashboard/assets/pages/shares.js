@@ -99,7 +99,11 @@ export function open() {
     const canServe = servers.some(({ problem }) => !problem);
     const problems = [
       servers.length === 0 &&
-        notice('warn', 'No host can serve shares', 'On each storage host, run: apt install blockd-share'),
+        notice(
+          'warn',
+          'No host can serve shares',
+          'Install the package blockd-share on each storage host. See docs/guides/shares.md.',
+        ),
       servers.map(
         ({ name, problem }) => problem && notice('warn', `Host ${name} cannot serve shares`, format.sentence(problem)),
       ),

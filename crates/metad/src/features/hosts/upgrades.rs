@@ -153,7 +153,11 @@ pub(super) async fn draft(metad: &ClusterRpc) -> Result<Draft, Status> {
         (JobKind::Upgrade, all, "install the newest signed version from their APT source, and restart blockd")
     } else if pending.is_empty() {
         let cause = format!("{} is missing on {}", SOURCES[0], list(&sourceless));
-        return Err(refuse(&cause, "add the source; see docs/guides/installation.md#an-apt-repository"));
+        return Err(refuse(
+            &cause,
+            "install the files of the new packages on each host, and the hosts restart in turns; \
+             see docs/guides/upgrade.md#upgrade-with-apt",
+        ));
     } else {
         (JobKind::Restart, pending, "restart blockd with the version that is already installed")
     };

@@ -182,7 +182,9 @@ pub(super) fn check_servers(view: &View, volume: VolumeId) -> Result<()> {
     }
     let failure =
         Failure::new(ErrorCode::NO_SHARE_SERVER, "No host can serve shares").cause(why_no_candidate(view));
-    Err(failure.fix("run `apt install blockd-share` on the storage hosts").into())
+    Err(failure
+        .fix("install the package blockd-share on the storage hosts; see docs/guides/shares.md")
+        .into())
 }
 
 fn set(

@@ -192,6 +192,6 @@ fn no_successor_check(view: &View, volume: VolumeId) -> Option<HealthCheck> {
         return None;
     }
     let text = format!("Only {} can serve shares, so they would stop with it", state.node_name(node));
-    let action = "run `apt install blockd-share` on the other hosts, and check `blockctl share list`";
+    let action = "install the package blockd-share on the other hosts, and check `blockctl share list`";
     Some(HealthCheck::warning(health_codes::SHARE_IMPAIRED, text, action))
 }
