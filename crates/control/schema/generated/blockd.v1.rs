@@ -14404,7 +14404,7 @@ pub struct ClusterStatus {
     /// How well the guests are protected.
     #[prost(message, optional, tag = "32")]
     pub protection: ::core::option::Option<ProtectionSummary>,
-    /// What the guests notice of all `problems` together. Unset for a project's members, who do not see all problems.
+    /// The effect of all `problems` on the guests. Unset for a project's members, who do not see all problems.
     #[prost(message, optional, tag = "33")]
     pub impact: ::core::option::Option<Impact>,
 }
@@ -14418,7 +14418,7 @@ impl ::prost::Name for ClusterStatus {
         "/blockd.v1.ClusterStatus".into()
     }
 }
-/// What the guests notice of a cluster's problems.
+/// The effect of a cluster's problems on its guests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Impact {
     /// One or more sentences, such as "Your guests keep running."
@@ -15310,7 +15310,7 @@ pub struct Overview {
     /// there has been none since metad started.
     #[prost(message, optional, tag = "5")]
     pub sample: ::core::option::Option<ClusterSample>,
-    /// What the guests notice. Unlike that in `sample`, it is current during an outage.
+    /// The effect on the guests. Unlike that in `sample`, it is current during an outage.
     #[prost(message, optional, tag = "6")]
     pub impact: ::core::option::Option<Impact>,
 }
