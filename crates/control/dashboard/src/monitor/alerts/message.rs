@@ -79,7 +79,7 @@ pub struct Message {
     pub time_ms: u64,
     /// The URL of a dashboard, without a final slash.
     pub dashboard: Option<String>,
-    /// What the guests notice now, as in the cluster's status.
+    /// The present effect of all problems on the guests, as in the cluster's status.
     pub impact: Option<String>,
     /// The open incidents, and those whose end is news.
     pub incidents: Vec<AlertIncident>,
