@@ -38,9 +38,8 @@ fn affected(state: &MetaState, check: &HealthCheck) -> Vec<String> {
         (codes::HOST_DOWN | codes::HOST_FLAPPING | codes::HOST_MAINTENANCE, Some(node), _)
             if state.node_down(node) =>
         {
-            guests_of(state, |branch| {
-                state.branches()[&branch].guest().is_some_and(|guest| guest.node == node)
-            })
+            // A rebuild or a snapshot soon takes the sessions over, but the host's report of its clients stays.
+            guests_of(state, |branch| state.guest_node(branch) == Some(node))
         }
         (codes::DRIVE_FULL, _, Some(drive)) => {
             let uses =

@@ -1,10 +1,12 @@
 //! The cluster is healthy only if the leader knows that it is, and reports no fault that did not happen.
 
 use crate::ServiceEvent;
+use crate::features::health::guests::name_guests;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::requests::{create_request, setting_request};
 use errors::ErrorCode;
 use proto::control::MetaRequest;
+use proto::control::clients::{ClientReport, OpenView};
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::{NodeId, ProcessNumber, Span};
 use schema::rpc;
@@ -65,6 +67,24 @@ fn a_filling_state_directory_is_a_warning_and_then_an_error() {
     assert_eq!(check(1024, 20), Some((Health::Warn, "STATE_DIR_NEARLY_FULL".into())));
     assert_eq!(check(100, 20), Some((Health::Err, "STATE_DIR_FULL".into())));
     assert_eq!(check(50 << 10, 4096), None, "50 GiB are enough on any file system");
+}
+
+#[test]
+fn a_host_that_is_down_names_its_guests_after_their_sessions_have_ended() {
+    let (mut fleet, branch) = Fleet::with_guest(4, 16);
+    let views = [OpenView::Volume(branch, fleet.state.branches()[&branch].epoch)].into();
+    let report = ClientReport { sequence: (ProcessNumber(1), 1), views };
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Clients { node: NodeId(1), report });
+    fleet.run(Span::secs(1));
+    fleet.kill_until_down(1, 10);
+    fleet.until("the rebuild takes the volume over", 900, |fleet| {
+        fleet.state.branches()[&branch].guest().is_none()
+    });
+
+    let mut checks = fleet.status().checks;
+    name_guests(&fleet.state, &mut checks);
+    let down = checks.iter().find(|check| check.code == "HOST_DOWN").expect("the host is still down");
+    assert_eq!(down.guests, ["v"]);
 }
 
 #[test]
