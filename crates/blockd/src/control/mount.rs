@@ -20,7 +20,7 @@ use node::RetryStatus;
 use os::devices::media::is_in_memory;
 use os::locked;
 use proto::{DriveId, MountId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
@@ -130,6 +130,8 @@ pub struct Mounts {
     missing: Mutex<BTreeMap<(DriveId, PathBuf), MissingDrive>>,
     /// The bytes that were added to each enlarged device, as of the last measurement.
     growth: Mutex<BTreeMap<DriveId, u64>>,
+    /// The drives that a reboot would erase, as of their latest mount.
+    in_memory: Mutex<BTreeSet<DriveId>>,
     /// Held from the planning of a growth to its end, so that two plans never give one range to different slices.
     pub(super) growing: tokio::sync::Mutex<()>,
 }
@@ -189,6 +191,12 @@ impl Mounts {
     pub(super) fn grown_by(&self, drive: DriveId) -> u64 {
         locked(&self.growth).get(&drive).copied().unwrap_or(0)
     }
+
+    /// Returns whether the drive failed [`check_persistence`] when it was mounted.
+    #[must_use]
+    pub fn is_in_memory(&self, drive: DriveId) -> bool {
+        locked(&self.in_memory).contains(&drive)
+    }
 }
 
 /// A drive that was mounted.
@@ -229,7 +237,7 @@ pub fn check(
     own_slices(member, drive).map(drop)
 }
 
-/// Checks that a new drive at `path` would last as long as this node.
+/// Checks that a drive at `path` would last as long as this node.
 ///
 /// # Errors
 /// Fails for a file or a device in memory, unless the node's state is in memory too, as that of a throwaway cluster may be.
@@ -396,6 +404,12 @@ fn mount(
     }
     drop(claim);
     register(member, &mut slices, pool)?;
+    // A drive in memory may already hold copies, so it is reported and not refused.
+    if check_persistence(member, path).is_err() {
+        locked(&member.mounts.in_memory).insert(mounted.drive);
+    } else {
+        locked(&member.mounts.in_memory).remove(&mounted.drive);
+    }
     // A full system disk must not keep the drive from serving.
     if let Err(error) = member.state.set_device(mounted.drive, &fingerprint) {
         tracing::warn!(%error, "cannot record the drive's device in state_dir");

@@ -115,9 +115,11 @@ fn measure(
     };
     let mut windows = locked(windows);
     let mut drives = windows.advance_drives(status, period);
-    drives.iter_mut().for_each(|drive| drive.health = snapshot.health.get(&DriveId(drive.drive)).cloned());
     for drive in &mut drives {
-        if let Some(RetryStatus::Retried(count)) = member.mounts.retries.status(DriveId(drive.drive)) {
+        let id = DriveId(drive.drive);
+        drive.health = snapshot.health.get(&id).cloned();
+        drive.is_in_memory = member.mounts.is_in_memory(id);
+        if let Some(RetryStatus::Retried(count)) = member.mounts.retries.status(id) {
             drive.retries = count.into();
         }
     }

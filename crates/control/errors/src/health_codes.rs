@@ -183,6 +183,10 @@ health_codes! {
     /// protection: `blockctl drive add`, `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
     DRIVE_IGNORES_FLUSHES "Drive has lost flushed data"
 
+    /// The drive is a RAM disk, or a file on a file system such as tmpfs. A reboot erases it, and a power cut erases
+    /// all such drives at once. Move its copies to a disk with `blockctl drive replace DRIVE DEVICE`.
+    DRIVE_IN_MEMORY "Drive exists only in memory"
+
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
     /// repaired from other copies. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
     DRIVE_MEDIA_ERRORS "Drive has new media errors"

@@ -13690,6 +13690,9 @@ pub struct DriveActivity {
     /// The number of recent failures, if a retry has put the drive back in use. Otherwise 0.
     #[prost(uint32, tag = "520")]
     pub retries: u32,
+    /// Whether the drive exists only in memory, so that a reboot of its host would erase it.
+    #[prost(bool, tag = "700")]
+    pub is_in_memory: bool,
     /// The device's own health data. Unset if there is none.
     #[prost(message, optional, tag = "4")]
     pub health: ::core::option::Option<DeviceHealth>,
@@ -14557,8 +14560,8 @@ pub struct NodeSample {
     /// The node.
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<Node>,
-    /// Whether the node has reported in the last few seconds. If not, only `metrics_address` and `cpu_wait_seconds` may be
-    /// set below.
+    /// Whether the node has reported in the last few seconds. If not, only `certificate_expires_ms`, `metrics_address` and
+    /// `cpu_wait_seconds` may be set below.
     #[prost(bool, tag = "2")]
     pub reporting: bool,
     /// The requests of the guests on this node.
@@ -14570,7 +14573,7 @@ pub struct NodeSample {
     /// How far the node's clock is ahead of the leader's, in milliseconds.
     #[prost(sint64, tag = "5")]
     pub clock_offset_ms: i64,
-    /// As in `NodeReport`.
+    /// As in `NodeReport`. For a node that is down, it is set if the leader is refusing its expired certificate.
     #[prost(uint64, tag = "6")]
     pub certificate_expires_ms: u64,
     /// As in `NodeReport`.

@@ -175,6 +175,7 @@ impl Telemetry {
             checks.extend(report.fenced_volumes.iter().map(|volume| fence_check(name, volume)));
             for drive in &report.drives {
                 checks.extend(retry_check(name, drive));
+                checks.extend(memory_check(name, drive));
                 let Some(health) = &drive.health else { continue };
                 let subject = format!("Drive {} on host {name}", DriveId(drive.drive));
                 let check = device_check(&subject, DriveId(drive.drive), health, report.wall_ms);
@@ -213,6 +214,18 @@ fn retry_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
         HealthCheck::warning(health_codes::DRIVE_RETRIED, text, action)
             .about(ProblemSubject::of_drive(drive)),
     )
+}
+
+/// Returns the warning about a drive that a reboot would erase.
+fn memory_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
+    if !activity.is_in_memory {
+        return None;
+    }
+    let drive = DriveId(activity.drive);
+    let text = format!("Drive {drive} on host {node} exists only in memory, so a reboot erases its copies");
+    let action = format!("replace it with a disk: blockctl drive replace {drive} DEVICE");
+    let check = HealthCheck::warning(health_codes::DRIVE_IN_MEMORY, text, action);
+    Some(check.about(ProblemSubject::of_drive(drive)))
 }
 
 /// Returns the most serious problem in a device's health data.

@@ -51,6 +51,12 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             .remedy("replace the drive, unless it is only disconnected or still being mounted")
             .next(format!("blockctl drive replace {} DEVICE", drive_id(id)))
     });
+    report.refine(&[health_codes::DRIVE_IN_MEMORY], |finding| match finding.scope {
+        Scope::Drive(id) => finding
+            .remedy("replace it with a disk")
+            .next(format!("blockctl drive replace {} DEVICE", drive_id(id))),
+        _ => finding,
+    });
     report.refine(&[health_codes::DRIVE_GROWN], |finding| match finding.scope {
         Scope::Drive(id) => finding.next(format!("blockctl drive grow {}", drive_id(id))),
         _ => finding,

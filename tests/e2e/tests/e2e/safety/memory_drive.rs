@@ -1,7 +1,7 @@
-//! A file that a reboot would erase does not become a drive.
+//! A file that a reboot would erase does not become a drive unnoticed.
 
-use anyhow::Result;
-use e2e::{Host, Run, namespaces, prerequisites};
+use anyhow::{Result, ensure};
+use e2e::{Host, Run, eventually, namespaces, prerequisites};
 use std::fs;
 use std::process::Command;
 
@@ -27,6 +27,14 @@ fn a_mistyped_device_cannot_lead_to_a_drive_in_memory() -> Result<()> {
         let add = format!("drive add memory/drive --host n1 {option}");
         cluster.refused(&add, "E1972")?.mentions(&["a reboot would erase"])?;
     }
-    cluster.program("umount").arg("memory").run()?;
+
+    // `blockd format` and the drives of earlier releases never passed that check either.
+    cluster.ctl("drive add memory/drive --host n1 --force=trial --yes")?;
+    eventually(30, || {
+        let status = cluster.ctl("status")?;
+        ensure!(status.contains("DRIVE_IN_MEMORY") && status.contains("drive replace"), "{status}");
+        Ok(())
+    })?;
+    cluster.program("umount").words("--lazy memory").run()?;
     cluster.destroy()
 }
