@@ -4,7 +4,7 @@
 //! the argument and the rejected value.
 
 use crate::error::{ErrorCode, Failure};
-use crate::output::times::parse_with_offset;
+use os::local_time::parse_with_offset;
 use proto::text::{parse_date, parse_duration};
 use std::collections::BTreeMap;
 

@@ -182,7 +182,7 @@ fn time_suffix() -> String {
     format!(
         "{}-{}",
         digits(&proto::text::format_date(now)[..10]),
-        digits(&crate::output::times::utc_time_of_day(now))
+        digits(&os::local_time::utc_time_of_day(now))
     )
 }
 

@@ -9,6 +9,7 @@
 //! - [`fingerprint`] tells a machine or a device from its copies.
 //! - [`heap`] returns a daemon's free memory to the kernel.
 //! - [`helper`] does what needs root, for the daemons that run as ordinary users.
+//! - [`local_time`] formats times for people, in this machine's zone.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
@@ -29,6 +30,7 @@ pub mod files;
 pub mod fingerprint;
 pub mod heap;
 pub mod helper;
+pub mod local_time;
 mod log_rotation;
 pub mod logging;
 pub mod manual;

@@ -1,6 +1,6 @@
 //! Reads the minute that a user gives in local time, in UTC, or as an age.
 
-use crate::output::times::parse_with_offset;
+use os::local_time::parse_with_offset;
 use crate::values;
 use chrono::{DateTime, Datelike, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc};
 use proto::text::{format_minute, parse_duration};

@@ -20,6 +20,7 @@ fn local_time(unix_ms: u64) -> Option<DateTime<FixedOffset>> {
 }
 
 /// Formats milliseconds since the Unix epoch as `2026-11-22T04:04:05+01:00`, or in UTC as `2026-11-22T03:04:05Z`.
+#[must_use]
 pub fn format_date(unix_ms: u64) -> String {
     match local_time(unix_ms) {
         Some(time) => time.format("%Y-%m-%dT%H:%M:%S%:z").to_string(),
@@ -28,6 +29,7 @@ pub fn format_date(unix_ms: u64) -> String {
 }
 
 /// Formats the time of day as `15:05:09+01:00`, or in UTC as `14:05:09 UTC`.
+#[must_use]
 pub fn time_of_day(unix_ms: u64) -> String {
     match local_time(unix_ms) {
         Some(time) => time.format("%H:%M:%S%:z").to_string(),
@@ -36,12 +38,14 @@ pub fn time_of_day(unix_ms: u64) -> String {
 }
 
 /// Formats the time of day as `14:05:09 UTC`, for names that must not depend on the machine.
+#[must_use]
 pub fn utc_time_of_day(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
     format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
 /// Converts the times in a message from UTC to this machine's zone. A time that is part of a snapshot's name stays.
+#[must_use]
 pub fn localize(text: &str) -> String {
     convert(text, local_offset)
 }
@@ -64,6 +68,7 @@ fn convert(text: &str, offset_at: impl Fn(NaiveDateTime) -> FixedOffset) -> Stri
 }
 
 /// Parses a time with an offset from UTC, as this module writes it, and returns milliseconds since the Unix epoch.
+#[must_use]
 pub fn parse_with_offset(text: &str) -> Option<u64> {
     let time =
         FORMS.iter().find_map(|(form, _)| DateTime::parse_from_str(text, &format!("{form}%:z")).ok())?;
