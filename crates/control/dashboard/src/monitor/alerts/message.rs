@@ -1,6 +1,7 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
 use super::incidents::{is_damage, is_loss};
+use os::local_time::localize;
 use proto::text::{count, format_date, text_if};
 use schema::as_sentence;
 use schema::rows::{AlertIncident, Problem};
@@ -230,7 +231,7 @@ impl Message {
         };
         let ascii = |text: &str| text.replace(|c: char| !c.is_ascii_graphic(), " ");
         let source = ascii(&format!(" [cluster {:.40}]", self.cluster));
-        shorten(&ascii(&news), TITLE_MAX - source.len()) + &source
+        shorten(&ascii(&localize(&news)), TITLE_MAX - source.len()) + &source
     }
 
     /// Returns the line above the incidents, of at most [`IMPACT_MAX`] bytes.
@@ -275,7 +276,9 @@ impl Message {
         let link = self.dashboard.as_ref().map(|url| format!("\nDashboard: {url}/")).unwrap_or_default();
         let footer = if self.is_test() { link } else { format!("\n{}{link}", self.total()) };
         let mut room = max.saturating_sub(text.len() + SHORTENED.len() + footer.len());
-        let mut lines = Vec::from_iter(self.lines().into_iter().enumerate());
+        // The reader's zone is unknown, but it is most likely that of the hosts.
+        let lines = self.lines().into_iter().map(|(weight, line)| (weight, localize(&line)));
+        let mut lines = Vec::from_iter(lines.enumerate());
         lines.sort_by_key(|(_, (weight, _))| *weight);
         let mut kept = Vec::new();
         let mut is_shortened = false;
@@ -300,7 +303,8 @@ impl Message {
     /// Returns the text of a mail.
     pub(super) fn body(&self) -> String {
         let paragraphs = self.text(BODY_MAX).replace('\n', "\n\n").replace("\n\n  ", "\n  ");
-        format!("{paragraphs}\n\nSent by {} at {}.\n", self.sender, format_date(self.time_ms))
+        let time = localize(&format_date(self.time_ms));
+        format!("{paragraphs}\n\nSent by {} at {time}.\n", self.sender)
     }
 
     /// Returns the message for a webhook.
