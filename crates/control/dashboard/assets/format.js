@@ -98,6 +98,22 @@ export const minute = (ms) => timestamp(ms).slice(0, 16);
 export const zone = () => Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 /**
+ * Converts the times in a message from UTC to the browser's zone, in the form that blockctl shows and accepts. A time that
+ * is part of a snapshot's name stays.
+ * @param {string} text
+ */
+export function localize(text) {
+  return text.replace(/(?<!@)\b\d{4}-\d\d-\d\dT\d\d:\d\d(?::\d\d)?Z/g, (utc) => {
+    const at = new Date(utc);
+    const ahead = -at.getTimezoneOffset();
+    if (!ahead) return utc;
+
+    const local = timestamp(at.getTime()).replace(' ', 'T').slice(0, utc.length - 1);
+    return `${local}${ahead < 0 ? '-' : '+'}${pad(Math.floor(Math.abs(ahead) / 60))}:${pad(Math.abs(ahead) % 60)}`;
+  });
+}
+
+/**
  * Names a clone or a parent, with a remark if it is not the volume that now has its name.
  * @param {Api.Relative} relative
  */
@@ -113,11 +129,11 @@ export function relativeName(relative) {
 }
 
 /**
- * Capitalizes a message from the server, unless it starts with the name of a program.
+ * Localizes a message from the server, and capitalizes it unless it starts with the name of a program.
  * @param {string} text
  */
 export const sentence = (text) =>
-  /^(blockctl|blockd|metad) /.test(text) ? text : text.replace(/^./, (c) => c.toUpperCase());
+  localize(/^(blockctl|blockd|metad) /.test(text) ? text : text.replace(/^./, (c) => c.toUpperCase()));
 
 /**
  * Orders objects by their `node`, with n2 before n10.

@@ -166,7 +166,8 @@ function draw() {
   const warning = banner();
   const skip = h('button.skip', { onclick: () => root.querySelector('main').focus() }, 'Skip to the content');
   const page = h('div.page', { key: current.address, class: warning && 'outdated' }, content(warning));
-  patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, tabs(), page));
+  const zone = h('small.zone', `Times are in ${format.zone()}`);
+  patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, tabs(), page, zone));
 }
 
 /** Links to the pages of the current entry of the menu. The page of a single object links to its parent instead. */

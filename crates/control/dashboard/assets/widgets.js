@@ -228,7 +228,8 @@ export function facts(...entries) {
  */
 export function withManualLinks(content) {
   if (typeof content !== 'string') return content;
-  return content
+  return format
+    .localize(content)
     .split(/\b(docs\/[\w/-]+\.md(?:#[\w-]+)?)/)
     .map((part, index) => (index % 2 ? h('a.citation', { href: part, target: '_blank' }, part) : part));
 }
