@@ -11,18 +11,9 @@ use std::collections::BTreeMap;
 pub use declarative::values::{DURATION_MAX, duration, millis};
 pub use grpc::v1::SnapshotName;
 
-/// The smallest size that may be given in bytes without a unit. It is that of the smallest disk that Proxmox VE creates,
-/// for the variables of EFI.
-const BARE_SIZE_MIN: u64 = 128 << 10;
-
-/// Parses a size. A small number needs a unit, because `20` means GiB in Proxmox VE and `4096` means MiB in LVM.
+/// Parses a size. A small number needs a unit.
 pub fn size(text: &str) -> Result<u64, String> {
-    if let Ok(number @ 1..BARE_SIZE_MIN) = text.trim().parse() {
-        return Err(format!(
-            "the size needs a unit, as in {number}GiB or {number}MiB; for bytes, write {number}B"
-        ));
-    }
-    proto::text::parse_size(text).map_err(|error| error.to_string())
+    proto::text::parse_typed_size(text).map_err(|error| error.to_string())
 }
 
 /// Parses `KEY=VALUE`.

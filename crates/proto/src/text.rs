@@ -17,10 +17,13 @@ pub enum ParseError {
     Duration(String),
     /// The input is not a size.
     #[error(
-        "invalid size {0:?}: use an integer with an optional unit, such as 4096, 10G or 10GiB (binary), or \
+        "invalid size {0:?}: use an integer with an optional unit, such as 10G or 10GiB (binary), or \
          10GB (decimal)"
     )]
     Size(String),
+    /// The input is a small number without a unit, which its author may not have meant as bytes.
+    #[error("the size needs a unit, as in {0}GiB or {0}MiB; for bytes, write {0}B")]
+    SizeWithoutUnit(u64),
     /// The input is a size that does not fit in 64 bits.
     #[error("size {0:?} is too large: use a size below 16 EiB")]
     SizeOverflow(String),
@@ -97,6 +100,23 @@ pub fn parse_size(text: &str) -> Result<u64, ParseError> {
     let factor: ByteSize = format!("1{unit}{binary}").parse().map_err(|_| invalid())?;
     let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(factor.as_u64()));
     bytes.ok_or_else(|| ParseError::SizeOverflow(text.to_owned()))
+}
+
+/// The smallest size that may be given in bytes without a unit. It is that of the smallest disk that Proxmox VE creates,
+/// for the variables of EFI.
+const BARE_SIZE_MIN: u64 = 128 << 10;
+
+/// Parses a size that a person has written. A small number needs a unit, because `20` means GiB in Proxmox VE and `4096`
+/// means MiB in LVM.
+///
+/// # Errors
+///
+/// Returns [`ParseError::SizeWithoutUnit`] for a number from 1 to 131,071, and otherwise fails like [`parse_size`].
+pub fn parse_typed_size(text: &str) -> Result<u64, ParseError> {
+    if let Ok(number @ 1..BARE_SIZE_MIN) = text.trim().parse() {
+        return Err(ParseError::SizeWithoutUnit(number));
+    }
+    parse_size(text)
 }
 
 /// Formats a number of bytes in binary units, rounded to at most one decimal place.

@@ -4,7 +4,7 @@ use anyhow::Context;
 use blockd::state_dir::parse_cluster;
 use blockd::tools::format::{FormatOptions, Tool, format};
 use proto::limits::SLICES_MAX;
-use proto::text::parse_size;
+use proto::text::parse_typed_size;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,7 +27,7 @@ pub struct Arguments {
     #[arg(long = "host", value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     node: u32,
     /// Size of the file to create, such as 10GiB. Ignored if PATH exists.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = parse_typed_size)]
     size: Option<u64>,
     /// Allocate all space of a new file now instead of creating a sparse file.
     #[arg(long)]

@@ -4,7 +4,7 @@ use super::protection::PlanEntry;
 use super::sections::{Cache, Lifecycle, Storage};
 use super::shares::ShareEntry;
 use errors::{ErrorCode, Failure};
-use proto::text::parse_size;
+use proto::text::parse_typed_size;
 use schema::properties::Property;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};
@@ -41,7 +41,7 @@ impl Text {
 
     /// Parses the scalar as a number of bytes.
     pub fn size(&self) -> Result<u64, Problem> {
-        parse_size(self).map_err(|error| self.invalid(error.to_string()))
+        parse_typed_size(self).map_err(|error| self.invalid(error.to_string()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The values of properties, and their text.
 
-use proto::text::{format_duration, parse_duration, parse_size};
+use proto::text::{format_duration, parse_duration, parse_size, parse_typed_size};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub enum Syntax {
     Switch,
     /// A whole number.
     Number(RangeInclusive<u64>),
-    /// A number of bytes, with an optional unit.
+    /// A number of bytes. A small one needs a unit.
     Size,
     /// A size that is 2 to one of these powers.
     PowerOfTwo(RangeInclusive<u8>),
@@ -84,12 +84,12 @@ impl Syntax {
                 _ => None,
             },
             Syntax::Number(range) => within(text.parse().ok()?, range),
-            Syntax::Size => parse_size(text).ok().map(Value::Number),
+            Syntax::Size => parse_typed_size(text).ok().map(Value::Number),
             Syntax::PowerOfTwo(powers) => parse_size(text)
                 .ok()
                 .filter(|size| powers.clone().any(|power| *size == 1 << power))
                 .map(Value::Number),
-            Syntax::Rate(range) => within(parse_size(text.strip_suffix("/s").unwrap_or(text)).ok()?, range),
+            Syntax::Rate(range) => within(parse_typed_size(text.strip_suffix("/s").unwrap_or(text)).ok()?, range),
             Syntax::Duration(range) => within(parse_duration(text).ok()?.as_millis().try_into().ok()?, range),
             Syntax::Percent(range) => within(text.strip_suffix('%')?.parse().ok()?, range),
         }
