@@ -31,8 +31,8 @@ const NOT_NEEDED: &str = "not-needed";
 pub struct Set {
     /// Name of the plan.
     name: String,
-    /// The targets of the plan: `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`. Repeat for each one. The list
-    /// replaces the previous one.
+    /// The targets of the plan: `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`. A guest of Proxmox VE can be
+    /// given by its number or its name, as in `guest:100`. Repeat for each one. The list replaces the previous one.
     #[arg(long = "for", value_name = "TARGET")]
     targets: Vec<String>,
     /// For how long to keep the state of every minute: at most 48h, or none.
@@ -91,8 +91,16 @@ fn unless_none(text: &str) -> Option<String> {
 }
 
 impl Set {
-    pub async fn run(self, context: &Context, listed: &v1::ProtectionPlans) -> Result<Output> {
+    pub async fn run(mut self, context: &Context, listed: &v1::ProtectionPlans) -> Result<Output> {
         let control = context.control()?;
+        for target in &mut self.targets {
+            let is_number = target.parse::<u32>().is_ok();
+            let guest = if is_number { Some(target.as_str()) } else { target.strip_prefix("guest:") };
+            if let Some(guest) = guest {
+                *target = format!("guest:{}", crate::guests::resolve(&control, guest).await?);
+            }
+        }
+
         let mut spec = self.starting_point(listed)?;
         self.edit(&mut spec)?;
         if let Some(choice) = self.choose_repository(&spec)? {
