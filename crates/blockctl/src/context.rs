@@ -112,15 +112,20 @@ impl Context {
         if self.dry_run || self.yes {
             return Ok(self.preview(action));
         }
-        if std::io::stdin().is_terminal() {
-            eprint!("This will {action}.\nType \"{name}\" to confirm: ");
-            if read_line("the terminal")?.trim() == name {
-                return Ok(None);
-            }
+        let failure = Failure::new(ErrorCode::NOT_CONFIRMED, format!("confirmation is required to {action}"));
+        if !std::io::stdin().is_terminal() {
+            return Err(failure
+                .cause("the action is destructive and was not confirmed")
+                .fix("run the command again with --yes, or preview it with --dry-run"));
         }
-        Err(Failure::new(ErrorCode::NOT_CONFIRMED, format!("confirmation is required to {action}"))
-            .cause("the action is destructive and was not confirmed")
-            .fix("run the command again with --yes, or preview it with --dry-run"))
+
+        eprint!("This will {action}.\nType \"{name}\" to confirm: ");
+        if read_line("the terminal")?.trim() == name {
+            return Ok(None);
+        }
+        Err(failure
+            .cause(format!("the answer was not \"{name}\", so nothing was changed"))
+            .fix(format!("run the command again, and type {name}")))
     }
 }
 
