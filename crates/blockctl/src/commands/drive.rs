@@ -185,7 +185,7 @@ impl Add {
                 identify(context, node, &path, self.serial.clone()).await?
             }
             Some(node) => (format!("{path} on host {node}"), String::new()),
-            None => (path.clone(), String::new()),
+            None => (path.clone() + &label_of(local_devices().unwrap_or_default(), &path), String::new()),
         };
         let preview = match self.no_format {
             true => context.preview(&format!("add drive {place}")),
@@ -392,10 +392,21 @@ async fn identify(
     path: &str,
     pin: Option<String>,
 ) -> Result<(String, String)> {
-    let mut devices = remote_devices(context, node.into()).await?.devices.into_iter();
-    let serial = pin.or_else(|| devices.find(|device| device.path == path)?.serial);
-    let place = format!("{path} (serial {}) on host {node}", serial.as_deref().unwrap_or("unknown"));
+    let listed = remote_devices(context, node.into()).await?;
+    let found = listed.devices.iter().find(|device| device.path == path);
+    let serial = pin.or_else(|| found?.serial.clone());
+    let place = format!("{path}{} on host {node}", label_of(listed, path));
     Ok((place, serial.unwrap_or_default()))
+}
+
+/// Returns the size, the model and the serial number of a listed device in parentheses, so that a typo in `path` shows.
+fn label_of(listed: v1::HostDevices, path: &str) -> String {
+    let Some(device) = listed.devices.into_iter().find(|device| device.path == path) else {
+        return String::new();
+    };
+    let serial = device.serial.map(|serial| format!("serial {serial}"));
+    let parts = [Some(format_size(device.size)), device.model, serial];
+    format!(" ({})", Vec::from_iter(parts.into_iter().flatten()).join(", "))
 }
 
 async fn list_available(context: &Context, node: Option<String>) -> Result<Output> {
