@@ -39,7 +39,7 @@ pub enum Command {
     /// Show a drive's state, usage, errors and last scrub.
     #[command(after_help = examples!("drive show 3fa8"))]
     Show {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
     },
     Add(Add),
@@ -51,7 +51,7 @@ pub enum Command {
     /// again. If the command is interrupted, run it again.
     #[command(after_help = examples!("drive grow 3fa8"))]
     Grow {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
         /// Use the added space even if it holds a file system or other known data. The reason is logged.
         #[arg(long, value_name = "REASON")]
@@ -62,7 +62,7 @@ pub enum Command {
     /// The job keeps the drive busy for at most half of the time. It starts over if the drive is mounted again.
     #[command(after_help = examples!("drive scrub 3fa8 --wait"))]
     Scrub {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
         #[command(flatten)]
         wait: OptionalWait,
@@ -72,7 +72,7 @@ pub enum Command {
     /// The data on the drive does not change. Run this after a scrub has found nothing more, or after you have fixed the cause.
     #[command(after_help = examples!("drive clear 3fa8"))]
     Clear {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
     },
     /// Move all copies off a drive.
@@ -81,7 +81,7 @@ pub enum Command {
     /// undone.
     #[command(after_help = examples!("drive drain 3fa8 --wait", "drive drain 3fa8 --undo"))]
     Drain {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
         #[command(flatten)]
         drain: DrainOptions,
@@ -89,7 +89,7 @@ pub enum Command {
     /// Remove a drained drive from the cluster.
     #[command(visible_alias = "rm", after_help = examples!("drive remove 3fa8"))]
     Remove {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drive, as HOST:PATH or by a unique prefix of its ID.
         drive: String,
     },
 }
@@ -267,9 +267,9 @@ impl Add {
 /// The command formats the device and adds it to the old drive's pool. A job then drains and removes the old drive,
 /// while volumes stay online. `drive list --available --host HOST` shows the unused devices.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("drive replace 3fa8 /dev/nvme1n1"))]
+#[command(after_help = examples!("drive replace node02:/dev/nvme0n1 /dev/nvme1n1"))]
 pub struct Replace {
-    /// The old drive's ID, a unique prefix of the ID, or its path if only one host has that path.
+    /// The old drive, as HOST:PATH or by a unique prefix of its ID.
     drive: String,
     /// Absolute path of the new device on the old drive's host.
     path: String,
@@ -425,12 +425,13 @@ async fn list_available(context: &Context, node: Option<String>) -> Result<Outpu
     Ok(Output::new("drive.available/1", json, text))
 }
 
-/// Finds the only drive whose ID, or that of one of its slices, starts with `query`, or whose path equals it.
+/// Finds the only drive whose ID, or that of one of its slices, starts with `query`, or whose path or `HOST:PATH` equals it.
 pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
     let mut drives = list(context).await?;
     let matches = |id| drive_id(id).starts_with(&query.to_lowercase());
     drives.retain(|drive| {
-        matches(drive.id) || drive.slices.iter().any(|slice| matches(slice.id)) || drive.path == query
+        let has_path = drive.path == query || format!("{}:{}", drive.node_name, drive.path) == query;
+        has_path || matches(drive.id) || drive.slices.iter().any(|slice| matches(slice.id))
     });
     match drives.len() {
         0 => Err(Failure::new(ErrorCode::NOT_FOUND, format!("drive \"{query}\" not found"))
@@ -439,7 +440,7 @@ pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
         1 => Ok(drives.remove(0)),
         n => Err(Failure::usage(
             format!("\"{query}\" matches {n} drives"),
-            "give more digits of the drive's ID",
+            "name the drive as HOST:PATH, or give more digits of its ID",
         )),
     }
 }

@@ -13,7 +13,7 @@ pub enum Command {
     Create {
         /// Name of the pool.
         pool: String,
-        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one host has that path.
+        /// The drives, each as HOST:PATH or by a unique prefix of its ID.
         drives: Vec<String>,
         #[command(flatten)]
         options: AssignOptions,
@@ -168,7 +168,7 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("drive set 3fa8 77c1 --pool fast", "drive set 3fa8 --media ssd"))]
 pub struct SetDrives {
-    /// The drives, each by its ID, a unique prefix of the ID, or its path if only one host has that path.
+    /// The drives, each as HOST:PATH or by a unique prefix of its ID.
     #[arg(required = true)]
     drives: Vec<String>,
     /// The new pool, which may be `default`.
@@ -201,7 +201,7 @@ impl SetDrives {
 
 /// The arguments of `drive set --media`.
 pub struct SetMedia {
-    /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+    /// The drive, as HOST:PATH or by a unique prefix of its ID.
     drive: String,
     /// The media type, or `auto` for the detected one.
     media: String,
