@@ -148,7 +148,7 @@ export function open({ kind, name, reload }) {
         ['Version', version(node.release)],
         node.zone && ['Zone', node.zone],
         ['Space', usage(node.used_bytes, node.capacity_bytes)],
-        ['Copies', format.integer(node.replicas)],
+        ['Stored chunks', format.integer(node.replicas)],
         node.reporting && ['CPU and memory', resources(node)],
         node.reporting && ['Clock offset', `${format.integer(node.clock_offset_ms)} ms`],
       ),
@@ -166,7 +166,7 @@ export function open({ kind, name, reload }) {
   /** @param {Api.DriveSample} drive */
   const driveView = (drive) => [
     heading(
-      { title: name, parent: PARENT, status: driveState(drive) },
+      { title: driveName(drive), parent: PARENT, status: driveState(drive) },
       adminAction('Replace', () => replaceDrive(name)),
       adminAction('Grow', () => growDrive(name)),
       adminAction('Scrub', () => scrubDrive(name)),
@@ -178,7 +178,7 @@ export function open({ kind, name, reload }) {
       'section.card.properties',
       facts(
         ['Host', nodeLink(drive.node)],
-        ['Path', drive.path],
+        ['ID', drive.id],
         ['Pool', drive.pool],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
         drive.history_memory && [
@@ -186,7 +186,7 @@ export function open({ kind, name, reload }) {
           usage(drive.history_memory.used_bytes, drive.history_memory.limit_bytes),
           drive.history_memory.volume && muted(` largest user: ${drive.history_memory.volume}`),
         ],
-        ['Copies', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
+        ['Stored chunks', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Errors', drive.errors ? flagged(true, format.driveErrors(drive.errors)) : 'None'],
         drive.errors && ['Latest error', format.ago(drive.errors.last_ms)],
         drive.errors && ['Repaired blocks', format.integer(drive.errors.repaired_blocks)],
@@ -221,6 +221,18 @@ function drainButton(kind, id, isDraining, style) {
     : adminAction('Drain', () => drain(kind, id), style);
 }
 
+/**
+ * Offers the way out of a host's special state, or else the most common task.
+ * @param {LinkedNode} node
+ */
+function hostAction({ name, draining, maintenance }) {
+  if (draining) return drainButton('host', name, true, 'small');
+  if (maintenance) return adminAction('End maintenance', () => endMaintenance(name), 'small');
+  return adminAction('Maintenance', () => startMaintenance(name), 'small');
+}
+
+/** @param {Api.Drive} drive */
+const driveName = ({ node, path }) => `${node}:${path}`;
 /** @param {Api.Node | Api.Drive} subject */
 const downFor = ({ down_since_ms: since }) => since && h('small', `for ${format.since(since)}`);
 /** @param {LinkedNode} node */
@@ -287,7 +299,7 @@ const NODE_COLUMNS = [
   { title: 'State', cell: nodeState },
   { title: 'Version', class: 'wide', cell: (node) => version(node.release) },
   { title: 'Space', cell: (node) => usage(node.used_bytes, node.capacity_bytes) },
-  { title: 'Copies', class: 'number wide', cell: (node) => format.integer(node.replicas) },
+  { title: 'Stored chunks', class: 'number wide', cell: (node) => format.integer(node.replicas) },
   { title: 'Guest IOPS', class: 'number wide', cell: ({ io }) => measured(format.totalIops(io), format.iops) },
   {
     title: 'Throughput',
@@ -299,7 +311,7 @@ const NODE_COLUMNS = [
     class: 'number wide',
     cell: (node) => (node.reporting ? resources(node) : muted(format.NONE)),
   },
-  { ...actionColumn((node) => drainButton('host', node.name, node.draining, 'small')), class: 'actions wide' },
+  { ...actionColumn(hostAction), class: 'actions wide' },
 ];
 
 /** @type {Column<Api.DriveSample>[]} */
@@ -307,8 +319,8 @@ const DRIVE_COLUMNS = [
   {
     title: 'Drive',
     cell: (drive) => [
-      h('a.name.mono', { href: path`#/drives/${drive.id}` }, drive.id),
-      h('small.clipped', { title: drive.path }, `${drive.node} · ${drive.path}`),
+      h('a.name', { href: path`#/drives/${drive.id}`, title: driveName(drive) }, driveName(drive)),
+      h('small.mono', drive.id),
       h('small.clipped', { title: format.hardware(drive) }, format.hardware(drive)),
     ],
   },
