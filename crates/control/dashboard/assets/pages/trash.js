@@ -1,4 +1,4 @@
-// The deleted volumes that can still be undeleted.
+// The deleted volumes that can still be restored.
 
 import { get, isAdmin, isProjectAdmin, now } from '../api.js';
 import { h } from '../dom.js';
@@ -32,7 +32,7 @@ const COLUMNS = [
   { title: 'Erased', cell: expiry },
   actionColumn((volume) => [
     action('Timeline', () => showGuestOf(volume.name), 'small'),
-    action('Undelete', () => undeleteVolume(volume), 'small'),
+    action('Restore', () => undeleteVolume(volume), 'small'),
     (isAdmin() || isProjectAdmin()) && action('Erase', () => eraseVolume(volume), 'small danger'),
   ]),
 ];
@@ -48,7 +48,7 @@ export function open({ reload }) {
       return empty(
         'trash',
         'The trash is empty',
-        'A deleted volume stays here for a while, and can be undeleted with its snapshots.',
+        'A deleted volume stays here for a while, and can be restored with its snapshots.',
       );
     const found = volumes.filter(({ name }) => name.toLowerCase().includes(search));
     /** @param {string} text */

@@ -234,7 +234,7 @@ export function open({ name, reload }) {
             : empty(
                 'snapshot',
                 'No snapshots',
-                'A snapshot keeps the current contents, to clone or roll back to later.',
+                'A snapshot keeps the current contents, to clone or restore later.',
               ),
         ),
         card(
@@ -415,7 +415,7 @@ function snapshotRow(snapshot) {
     h(
       'div.actions',
       action('Clone', () => cloneVolume(snapshot), 'small'),
-      action('Roll back', () => rollBack(snapshot), 'small'),
+      action('Restore', () => rollBack(snapshot), 'small'),
       action('Delete', () => deleteSnapshot(snapshot), 'small danger'),
     ),
   );

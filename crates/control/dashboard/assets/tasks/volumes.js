@@ -167,15 +167,15 @@ export function cloneVolume({ volume, snapshot }) {
 /** @param {Api.Snapshot} snapshot */
 export function rollBack({ volume, snapshot, created_ms: created, damaged }) {
   openDialog({
-    title: `Roll back ${volume}`,
+    title: `Restore ${volume}`,
     text: `The volume returns to snapshot ${snapshot} of ${format.timestamp(created)}. Its current state is kept as a new snapshot.`,
-    fields: damaged && notice('error', 'This snapshot has lost data', 'Some reads will fail after the rollback.'),
+    fields: damaged && notice('error', 'This snapshot has lost data', 'Some reads will fail after the restore.'),
     confirm: volume,
-    submit: 'Roll back',
+    submit: 'Restore',
     async run() {
       const result = await request('POST', '/volumes/{volume}/rollback', { volume, snapshot });
       const previous = result.safety_snapshots.join(', ');
-      return `Rolled back volume ${volume} to ${snapshot}. The previous contents are in ${previous}`;
+      return `Restored volume ${volume} to ${snapshot}. The previous contents are in ${previous}`;
     },
   });
 }
@@ -229,14 +229,14 @@ export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) =
 /** @param {Api.TrashedVolume} volume */
 export function undeleteVolume(volume) {
   openDialog({
-    title: `Undelete ${volume.name}`,
+    title: `Restore ${volume.name}`,
     text: 'The volume returns with its data and its snapshots.',
     fields: [volumeNameField('Name', volume.name)],
-    submit: 'Undelete',
+    submit: 'Restore',
     async run({ name }) {
       await request('POST', '/trash/{volume}/restore', { volume: `@${volume.id}`, name });
       showVolume(name);
-      return `Undeleted volume ${name}`;
+      return `Restored volume ${name}`;
     },
   });
 }

@@ -509,8 +509,8 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     press("Snapshot")?;
     submit(browser, "name", "monday", "Created snapshot web@monday")?;
     ensure!(cluster.snapshots("web")? == ["web@monday"]);
-    press_in_tree("Roll back")?;
-    submit(browser, "confirm", "web", "Rolled back volume web")?;
+    press_in_tree("Restore")?;
+    submit(browser, "confirm", "web", "Restored volume web")?;
     cluster.wait("web", "healthy")?;
     press("Restore")?;
     press_restore(browser, "Snapshot @monday")?;
@@ -532,8 +532,8 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     submit(browser, "confirm", "copy", "Moved volume copy to the trash")?;
     ensure!(cluster.volumes()? == ["web"]);
     tour(browser, "busy", &["trash"])?;
-    browser.click("//tr[.//strong='copy']//button[.='Undelete']")?;
-    submit(browser, "name", "staging", "Undeleted volume staging")?;
+    browser.click("//tr[.//strong='copy']//button[.='Restore']")?;
+    submit(browser, "name", "staging", "Restored volume staging")?;
     browser.visit("volumes/web")?;
     browser.wait_for("//li[.//strong='monday']//li//a[.='staging']")
 }

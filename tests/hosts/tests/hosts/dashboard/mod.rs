@@ -318,8 +318,8 @@ fn delete_volume(host: &Host, page: &Page) -> Result<()> {
 fn restore_a_deleted_volume(host: &Host, page: &Page) -> Result<()> {
     log_in_at(page, "volumes/web")?;
     delete_volume(host, page)?;
-    page.press("Undelete")?;
-    page.submit("Undeleted volume web")?;
+    page.press("Restore")?;
+    page.submit("Restored volume web")?;
     read(host, "web", 1)?;
 
     delete_volume(host, page)?;

@@ -9,7 +9,7 @@ use crate::features::protection::{plans, rewind};
 use errors::health_codes;
 use protection_rules::tiers::RuleMeaning;
 use proto::VolumeId;
-use proto::text::format_ms;
+use proto::text::{format_ms, text_if};
 use schema::rows::task_work::Work;
 use schema::rows::{RepositoryConfig, Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
@@ -50,7 +50,10 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
     };
     for (id, trashed) in cx.state.trash() {
         let effect = format!("is erased from the trash {}", when(trashed.until_uptime_ms));
-        add(format!("volume {}", trashed.volume.name), &effect, format!("blockctl volume undelete @{id}"));
+        let name = &trashed.volume.name;
+        // A restore in place would displace the volume that has taken the name since.
+        let copy = text_if(cx.state.volume_named(name).is_some(), " --copy");
+        add(format!("volume {name}"), &effect, format!("blockctl restore {name} trash:{id}{copy}"));
     }
     for (name, deadline) in
         projects::expiries(cx.state).filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
