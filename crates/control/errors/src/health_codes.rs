@@ -65,11 +65,12 @@ health_codes! {
 
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
     /// certificate has expired, the host can reach neither the cluster nor its peers. The host's log gives the reason,
-    /// which is often a full or read-only `state_dir`.
+    /// which is often a full or read-only `state_dir`. A host whose certificate has expired, for example while it was off,
+    /// needs a new join token; see `docs/guides/security.md#after-the-certificates-have-expired`.
     ///
     /// This code is also used for metadata servers, users and API tokens. The last two are never renewed
     /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
-    CERTIFICATE_EXPIRING "A certificate expires soon"
+    CERTIFICATE_EXPIRING "A certificate expires soon, or has expired"
 
     /// The Kubernetes driver finds the cluster through the addresses in its Secret, which it cannot update. Hosts have
     /// been added, removed or moved since, and at most one of those addresses still belongs to a metadata server. Without it, no

@@ -8,16 +8,18 @@ use grpc::v1::User;
 use proto::text::{approximate_duration, count, format_date, list};
 use schema::roles::Role;
 
+const DAY_MS: u64 = 86_400_000;
 /// How long before its expiry a credential causes a warning.
-const LEAD_MS: u64 = 30 * 86_400_000;
+const LEAD_MS: u64 = 30 * DAY_MS;
 /// A token with at most this lifetime is meant to expire, so it affects neither the status nor the alerts.
-const TEMPORARY_MS: u64 = 86_400_000;
+const TEMPORARY_MS: u64 = DAY_MS;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     let nodes = evidence.sample.nodes.iter().map(|node| node.certificate_expires_ms);
     let metads = evidence.metads.values().map(|metad| metad.info.certificate_expires_ms);
     let daemons: Vec<u64> = nodes.chain(metads).filter(|expires_ms| *expires_ms != 0).collect();
     check_daemons(evidence, report, daemons.iter().copied().max().unwrap_or(0));
+    check_locked_out(evidence, report);
     check_users(evidence, report);
     check_tokens(evidence, report);
     check_kit(evidence, report);
@@ -26,6 +28,15 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     if evidence.is_status && is_leader_far_ahead(evidence) {
         // These were judged by a wrong date, which `CLOCK_SKEW` reports.
         report.findings.retain(|finding| finding.code != health_codes::CERTIFICATE_EXPIRING);
+    }
+
+    // The certificate of a silent host may be the reason for its silence, so the area must not count as in order.
+    let unseen = evidence.sample.nodes.iter().filter(|sample| sample.certificate_expires_ms == 0);
+    let silent = unseen.filter_map(|sample| sample.node.as_ref()).filter(|node| !node.up);
+    let silent = Vec::from_iter(silent.map(|node| node.name.as_str()));
+    if !silent.is_empty() && !evidence.is_status {
+        report.gaps.push(format!("The certificates of the hosts that are down: {}", list(&silent)));
+        return;
     }
 
     let users = evidence.users.iter().map(|user| user.expires_ms).filter(|expires_ms| *expires_ms != 0);
@@ -97,6 +108,29 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
                 .remedy(REMEDY)
                 .next_on(name, "journalctl --unit metad --lines 50")
         }));
+    }
+}
+
+/// Reports the nodes that are down because the leader refuses their expired certificates.
+fn check_locked_out(evidence: &Evidence, report: &mut Report) {
+    for sample in &evidence.sample.nodes {
+        let Some(node) = sample.node.as_ref().filter(|node| !node.up) else { continue };
+        let name = &node.name;
+        let subject = format!("Host {name} cannot connect, because its certificate");
+        let Some(finding) = expiring(evidence, &subject, sample.certificate_expires_ms, 0) else { continue };
+
+        let remedy = format!(
+            "if today is {}, create a token, and run `blockctl cluster join TOKEN` on {name}, which keeps its \
+             data; otherwise correct the clocks",
+            format_date(evidence.now_ms - evidence.now_ms % DAY_MS)
+        );
+        let finding = finding
+            .error()
+            .about(Rank::Node, Scope::Node(node.id))
+            .cause("it was off or cut off for too long to renew the certificate, or the leader's date is wrong")
+            .remedy(remedy)
+            .next("blockctl host add");
+        report.findings.push(finding);
     }
 }
 

@@ -166,7 +166,10 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
             Scope::Metad(id) => {
                 is_outage && evidence.node_beside(*id).is_some_and(|beside| beside.id == *node)
             }
-            scope => cause.code == health_codes::HOST_OVERLOADED && *scope == effect.scope,
+            scope => {
+                let is_locked_out = cause.code == health_codes::CERTIFICATE_EXPIRING && is_outage;
+                (is_locked_out || cause.code == health_codes::HOST_OVERLOADED) && *scope == effect.scope
+            }
         },
         // One bad port can break each of its links in another way.
         (_, Scope::Links(node, peers)) => {

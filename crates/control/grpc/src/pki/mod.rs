@@ -10,6 +10,7 @@
 mod authority;
 mod certificate;
 mod credential;
+mod expired;
 mod identity;
 #[cfg(test)]
 mod tests;

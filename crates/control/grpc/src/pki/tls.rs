@@ -2,7 +2,9 @@
 //!
 //! Session resumption is off, so that every connection is checked against the current authorities.
 
+use super::expired::{ExpiredNodes, RecordingVerifier};
 use crate::pki::{Certificate, Credential, Error, Fingerprint, Identity, Subject, invalid};
+use proto::NodeId;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider};
@@ -37,6 +39,7 @@ struct Configs {
     server: Arc<ServerConfig>,
     open_server: Arc<ServerConfig>,
     web_server: Arc<ServerConfig>,
+    expired: Arc<ExpiredNodes>,
 }
 
 impl Tls {
@@ -82,6 +85,12 @@ impl Tls {
         self.current().web_server.clone()
     }
 
+    /// Returns when the certificate of `node` expired, in Unix milliseconds, if a server of this process has refused it
+    /// for that reason in the last minute. Anyone with a copy of the certificate can cause that.
+    pub fn refused_expiry(&self, node: NodeId) -> Option<u64> {
+        self.current().expired.expiry_of(node)
+    }
+
     fn current(&self) -> Arc<Configs> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -95,13 +104,15 @@ impl Configs {
         // The chain includes the authorities, because a joining host knows only a fingerprint.
         let chain = std::iter::once(credential.certificate()).chain(credential.authorities());
         let chain: Vec<_> = chain.map(|certificate| certificate.der.clone()).collect();
+        let expired = Arc::new(ExpiredNodes::default());
         let server = |anonymous: bool| {
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
             let verifier = if anonymous { verifier.allow_unauthenticated() } else { verifier };
+            let inner = verifier.build().map_err(invalid("authority"))?;
             let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
                 .with_safe_default_protocol_versions()
                 .expect("the provider supports TLS 1.3")
-                .with_client_cert_verifier(verifier.build().map_err(invalid("authority"))?)
+                .with_client_cert_verifier(Arc::new(RecordingVerifier { inner, expired: expired.clone() }))
                 .with_single_cert(chain.clone(), key())
                 .map_err(invalid("credential"))?;
             config.send_tls13_tickets = 0;
@@ -113,7 +124,7 @@ impl Configs {
         let client = client_builder(Trust::Authorities(roots)).with_client_auth_cert(chain, key());
         let mut client = client.map_err(invalid("credential"))?;
         client.resumption = Resumption::disabled();
-        Ok(Arc::new(Configs { credential, client: Arc::new(client), server, open_server, web_server }))
+        Ok(Arc::new(Configs { credential, client: Arc::new(client), server, open_server, web_server, expired }))
     }
 }
 

@@ -82,7 +82,7 @@ impl Observer {
             .map(|tests| (tests.if_current(&nodes), tests.earlier.clone()))
             .unwrap_or_default();
         let metads = metad_samples(members, &status);
-        let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms());
+        let measured = self.measure(members, nodes, drives);
         let roster = members.driver.roster();
         let evidence = Evidence {
             sample: ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, metads, ..measured },
@@ -98,6 +98,20 @@ impl Observer {
         tokio::task::spawn_blocking(move || diagnosis::status(evidence, &earlier))
             .await
             .map_err(crate::rpc::internal)
+    }
+
+    /// Returns a sample that has only the nodes, the drives and the volumes' I/O.
+    fn measure(&self, members: &Members, nodes: Vec<v1::Node>, drives: Vec<v1::Drive>) -> ClusterSample {
+        let mut sample = locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms());
+        for measured in &mut sample.nodes {
+            // A node whose certificate has expired cannot report that.
+            if let Some(node) = measured.node.as_ref().filter(|node| !node.up)
+                && let Some(expires_ms) = members.transport.tls.refused_expiry(proto::NodeId(node.id))
+            {
+                measured.certificate_expires_ms = expires_ms;
+            }
+        }
+        sample
     }
 
     /// Adds the health of the metads, the nodes' reports and the backups.
@@ -225,7 +239,7 @@ impl Observer {
             last_event,
             snapshot_failed_ms,
             backups: Some(backups),
-            ..locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms())
+            ..self.measure(members, nodes, drives)
         };
         Ok((sample, os::process::cpu_time().saturating_sub(cpu_before)))
     }

@@ -150,6 +150,16 @@ fn certificates_renew_themselves_and_an_expired_cluster_comes_back() -> Result<(
     eventually(60, || cluster.ctl("host list"))?;
     let log = std::fs::read_to_string(cluster.dir().join("m1/log"))?;
     ensure!(log.contains("certificate has expired"), "{log}");
+
+    // The hosts cannot connect, but the status still knows why.
+    cluster.ctl("dev start n1 --no-wait")?;
+    eventually(60, || {
+        let status = cluster.ctl("status")?;
+        ensure!(status.contains("Host n1 cannot connect, because its certificate expired"), "{status}");
+        Ok(())
+    })?;
+    cluster.kill("n1")?;
+
     cluster.nodes().iter().try_for_each(|node| give_token(&cluster, node))?;
     cluster.start("all")?;
     cluster.check("n2", "v", "v.log")?;
