@@ -501,10 +501,15 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
         });
     };
     if !state.frozen().is_empty() {
-        let unreported = state.unreported_drives().len();
+        let unreported = state.unreported_drives();
+        let are_hosts_up = unreported.iter().all(|drive| !state.node_down(state.drives()[drive].node));
         let text = format!("{} frozen after a metadata restore", counted(state.frozen().len(), "volume"));
-        let action = match unreported {
+        let action = match unreported.len() {
             0 => "see blockctl volume list and blockctl volume show VOLUME".to_owned(),
+            n if are_hosts_up => format!(
+                "wait for the drives that have not reported their copies ({n} missing); if one has failed for \
+                 good, see blockctl recovery lose-drive DRIVE --dry-run"
+            ),
             n => format!("start the hosts whose drives have not reported their copies ({n} missing)"),
         };
         add(Health::Err, health_codes::VOLUME_FROZEN, text, action);
