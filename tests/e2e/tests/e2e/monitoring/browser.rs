@@ -78,11 +78,12 @@ fn the_guided_start_offers_compression_and_the_pages_show_the_saving() -> Result
     prerequisites::require(&["chromium", "chromedriver"])?;
     let cluster = Host::shared()?.cluster(1).set("settle_time=1s").start()?;
     let api = Https::new(&cluster)?;
+    // The guide also greets someone who has created a volume before opening the dashboard.
+    cluster.create_volume("web", "8MiB")?;
     let browser = Browser::start(&cluster)?;
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
     browser.wait_for("//h2[.='Get started']")?;
-    cluster.create_volume("web", "8MiB")?;
     site::fill(&cluster, "web", &crate::compressible_bytes(8 << 20, 1))?;
     cluster.ctl("key generate")?;
     cluster.ctl("project create lab compression=on")?;

@@ -38,6 +38,16 @@ fn node_is_drained_refilled_and_removed_without_data_loss() -> Result<()> {
     cluster.destroy()
 }
 
+#[test]
+fn a_drain_names_the_deleted_volume_that_prevents_it() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).set("trash=1d").start()?;
+    cluster.create_volume("web", "1MiB --copies 2")?;
+    cluster.create_volume("forgotten", "1MiB")?;
+    cluster.ctl("volume delete forgotten --yes")?;
+    cluster.refused("host drain n3", "E1207")?.mentions(&["forgotten", "trash"])?;
+    cluster.destroy()
+}
+
 /// With only three nodes in use, a drain is refused. While the fourth, `empty`, is in service but down, a drain cannot
 /// make progress, so it is still running when it is cancelled.
 fn refuse_and_cancel_blocked_drains(cluster: &Cluster, empty: &str) -> Result<()> {
