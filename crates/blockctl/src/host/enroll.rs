@@ -162,9 +162,12 @@ impl Init {
         } else {
             format!("Cluster {name} already exists")
         };
+        let risk = text_if(
+            status.nodes <= 1 && status.metads.len() <= 1,
+            "Until a second host joins, this one has the only copy of the metadata and of each volume.\n\n",
+        );
         let next = format!(
-            "Until a second host joins, this one has the only copy of the metadata and of each volume.\n\n\
-             {ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
+            "{risk}{ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
              Each token admits one host. For each further host, get another with: blockctl host add\n\n\
              {login}"
         );
