@@ -237,7 +237,10 @@ const TIERS = [
 function notableTasks(tasks) {
   /** @param {Api.JobState} state */
   const withState = (state) => tasks.filter((task) => task.state === state);
-  const failures = withState('failed').filter((task) => now() - task.ended_ms < FAILURE_SHOWN_MS);
+  // A failed connection has changed nothing, and its dialog or command has shown the error.
+  const failures = withState('failed').filter(
+    (task) => task.kind !== 'connect' && now() - task.ended_ms < FAILURE_SHOWN_MS,
+  );
   return [...withState('running'), ...withState('queued'), ...failures.slice(-FAILURES_MAX).reverse()];
 }
 
