@@ -243,7 +243,7 @@ impl Import<'_> {
                 .mismatch(format!(
                     "its newest snapshot {latest} is not the stream's base, and may hold local changes"
                 ))
-                .fix(format!("to give those up, run blockctl volume rollback {base}, and import again")));
+                .fix(format!("to give those up, run {}, and import again", restore_command(&base))));
         }
         self.check_settings(&volume, &snapshots)?;
         self.wait_until_detached()?;
@@ -322,10 +322,7 @@ impl Import<'_> {
         latest.client.disconnect();
         let Some((offset, _)) = modified.iter().next() else { return Ok(stale) };
         Err(self.mismatch(format!("it was modified after {}, first at byte {offset}", target.latest)).fix(
-            format!(
-                "import into a new volume, or give up the changes: blockctl volume rollback {}",
-                target.base
-            ),
+            format!("import into a new volume, or give up the changes: {}", restore_command(&target.base)),
         ))
     }
 
@@ -425,4 +422,9 @@ pub fn drain(client: &mut Client, limit: usize) -> Result<(), Error> {
         result.map_err(Error::Request)?;
     }
     Ok(())
+}
+
+/// Returns the command that returns a volume to its snapshot.
+fn restore_command(base: &SnapshotName) -> String {
+    format!("blockctl restore {} @{}", base.volume, base.snapshot)
 }
