@@ -108,7 +108,9 @@ export function localize(text) {
     const ahead = -at.getTimezoneOffset();
     if (!ahead) return utc;
 
-    const local = timestamp(at.getTime()).replace(' ', 'T').slice(0, utc.length - 1);
+    const local = timestamp(at.getTime())
+      .replace(' ', 'T')
+      .slice(0, utc.length - 1);
     return `${local}${ahead < 0 ? '-' : '+'}${pad(Math.floor(Math.abs(ahead) / 60))}:${pad(Math.abs(ahead) % 60)}`;
   });
 }

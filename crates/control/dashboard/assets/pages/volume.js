@@ -231,11 +231,7 @@ export function open({ name, reload }) {
           muted(format.count(volume.snapshots.length, 'snapshot')),
           snapshots
             ? h('div.tree', snapshots)
-            : empty(
-                'snapshot',
-                'No snapshots',
-                'A snapshot keeps the current contents, to clone or restore later.',
-              ),
+            : empty('snapshot', 'No snapshots', 'A snapshot keeps the current contents, to clone or restore later.'),
         ),
         card(
           'Copies',

@@ -9,7 +9,8 @@ import { badge, bar, effects, failure } from '../widgets.js';
 /** @param {Api.Job} job */
 export const isRunning = (job) => ['queued', 'running'].includes(job.state);
 /** @param {Api.Job} job */
-export const jobName = ({ kind }) => kind === 'recover' ? 'Restore guest' : format.sentence((kind ?? 'job').replace('-', ' '));
+export const jobName = ({ kind }) =>
+  kind === 'recover' ? 'Restore guest' : format.sentence((kind ?? 'job').replace('-', ' '));
 export const pause = () => new Promise((resolve) => setTimeout(resolve, 1000));
 
 /**
