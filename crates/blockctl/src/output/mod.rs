@@ -10,10 +10,10 @@ use crate::error::exit;
 use serde_json::{Map, Value, json};
 
 pub use figures::lasting;
+pub use os::local_time::{format_date, localize, time_of_day};
 pub use os::wall_ms as now_ms;
 pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
 pub use tables::{details, partial_table, table};
-pub use os::local_time::{format_date, localize, time_of_day};
 
 /// The values of `--format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]

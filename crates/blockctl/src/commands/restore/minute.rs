@@ -1,8 +1,8 @@
 //! Reads the minute that a user gives in local time, in UTC, or as an age.
 
-use os::local_time::parse_with_offset;
 use crate::values;
 use chrono::{DateTime, Datelike, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc};
+use os::local_time::parse_with_offset;
 use proto::text::{format_minute, parse_duration};
 
 const MINUTE_MS: u64 = 60_000;

@@ -127,7 +127,9 @@ fn check_locked_out(evidence: &Evidence, report: &mut Report) {
         let finding = finding
             .error()
             .about(Rank::Node, Scope::Node(node.id))
-            .cause("it was off or cut off for too long to renew the certificate, or the leader's date is wrong")
+            .cause(
+                "it was off or cut off for too long to renew the certificate, or the leader's date is wrong",
+            )
             .remedy(remedy)
             .next("blockctl host add");
         report.findings.push(finding);

@@ -124,7 +124,14 @@ impl Configs {
         let client = client_builder(Trust::Authorities(roots)).with_client_auth_cert(chain, key());
         let mut client = client.map_err(invalid("credential"))?;
         client.resumption = Resumption::disabled();
-        Ok(Arc::new(Configs { credential, client: Arc::new(client), server, open_server, web_server, expired }))
+        Ok(Arc::new(Configs {
+            credential,
+            client: Arc::new(client),
+            server,
+            open_server,
+            web_server,
+            expired,
+        }))
     }
 }
 

@@ -89,7 +89,9 @@ impl Syntax {
                 .ok()
                 .filter(|size| powers.clone().any(|power| *size == 1 << power))
                 .map(Value::Number),
-            Syntax::Rate(range) => within(parse_typed_size(text.strip_suffix("/s").unwrap_or(text)).ok()?, range),
+            Syntax::Rate(range) => {
+                within(parse_typed_size(text.strip_suffix("/s").unwrap_or(text)).ok()?, range)
+            }
             Syntax::Duration(range) => within(parse_duration(text).ok()?.as_millis().try_into().ok()?, range),
             Syntax::Percent(range) => within(text.strip_suffix('%')?.parse().ok()?, range),
         }
