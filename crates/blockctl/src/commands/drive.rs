@@ -487,7 +487,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
         "HOST" => drive.node_name,
         "PATH" => drive.path,
         "STATE" => drive.state(),
-        "COPIES" => drive.replicas,
+        "CHUNKS" => drive.replicas,
         "VOLUMES" => drive.volumes,
         "USED" => format_size(drive.used),
         "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
@@ -519,7 +519,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
             ),
         ),
         ("History memory", drive.history_memory.as_ref().map(history_memory_text).unwrap_or_default()),
-        ("Copies", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
+        ("Chunks", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
         (
             "Scrub",
             drive.scrub_percent.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
@@ -533,7 +533,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         let capacity = format_size(slice.capacity);
         [drive_id(slice.id), slice.state().to_string(), slice.replicas.to_string(), used, capacity]
     });
-    let slices = table(&["SLICE", "STATE", "COPIES", "USED", "CAPACITY"], rows);
+    let slices = table(&["SLICE", "STATE", "CHUNKS", "USED", "CAPACITY"], rows);
     let slices = text_if(!drive.slices.is_empty(), format!("\n\n{slices}"));
     Output::new("drive.show/1", json::of(drive), text + &slices)
 }
