@@ -4,8 +4,8 @@
 //! the argument and the rejected value.
 
 use crate::error::{ErrorCode, Failure};
-use os::local_time::parse_with_offset;
-use proto::text::{parse_date, parse_duration};
+use os::local_time::parse_date;
+use proto::text::parse_duration;
 use std::collections::BTreeMap;
 
 pub use declarative::values::{DURATION_MAX, duration, millis};
@@ -51,6 +51,11 @@ pub fn metad(text: &str) -> Result<(u64, String), String> {
     Ok((id, endpoint(address)?))
 }
 
+/// Parses a local date with an optional time of day, and returns milliseconds since the Unix epoch.
+pub fn date(text: &str) -> Result<u64, &'static str> {
+    parse_date(text).ok_or("expected a local time such as 2026-11-22T03:00, or one that ends in Z or +01:00")
+}
+
 /// Parses the end of a snapshot's protection: a date, a duration from now, or `none`. Returns milliseconds
 /// since the Unix epoch, or 0 for `none`.
 pub fn expiry(text: &str) -> Result<u64, String> {
@@ -62,8 +67,8 @@ pub fn expiry(text: &str) -> Result<u64, String> {
     // Round up to a second, because dates are displayed in seconds.
     let from_now =
         from_now.map(|duration| (crate::output::now_ms() + millis(duration)).next_multiple_of(1000));
-    let expected = "expected a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or none";
-    parse_date(text).ok().or(parse_with_offset(text)).or(from_now).ok_or_else(|| expected.into())
+    let expected = "expected a date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or none";
+    parse_date(text).or(from_now).ok_or_else(|| expected.into())
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub enum Command {
         /// Snapshot to protect.
         #[arg(value_name = "VOLUME@SNAPSHOT")]
         name: SnapshotName,
-        /// End of the protection: a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or
+        /// End of the protection: a local date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or
         /// none.
         #[arg(long, value_name = "DATE", value_parser = values::expiry)]
         until: u64,
@@ -170,7 +170,7 @@ pub struct Create {
     /// Label to set on the snapshots. Repeat for each one.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     label: Vec<(String, String)>,
-    /// Prevent deletion until a UTC date (2026-12-31 or 2026-12-31T18:00) or for a duration (30d).
+    /// Prevent deletion until a local date (2026-12-31 or 2026-12-31T18:00) or for a duration (30d).
     #[arg(long, value_name = "DATE", default_value = "none", value_parser = values::expiry)]
     protect_until: u64,
 }

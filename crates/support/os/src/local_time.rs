@@ -75,6 +75,21 @@ pub fn parse_with_offset(text: &str) -> Option<u64> {
     u64::try_from(time.timestamp_millis()).ok()
 }
 
+/// Parses a date with an optional time of day, and returns milliseconds since the Unix epoch.
+///
+/// It is in this machine's zone unless it ends in `Z` or an offset. Returns `None` for a time that the clocks have skipped
+/// or shown twice.
+#[must_use]
+pub fn parse_date(text: &str) -> Option<u64> {
+    let Ok(as_utc_ms) = proto::text::parse_date(text) else { return parse_with_offset(text) };
+    if text.ends_with('Z') {
+        return Some(as_utc_ms);
+    }
+
+    let shown = DateTime::from_timestamp_millis(i64::try_from(as_utc_ms).ok()?)?.naive_utc();
+    u64::try_from(Local.from_local_datetime(&shown).single()?.timestamp_millis()).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -83,8 +83,8 @@ pub struct Access {
     /// Allow an S3 server without TLS. The backups are encrypted in any case.
     #[arg(long, requires = "url")]
     allow_http: bool,
-    /// Read a versioned bucket as of this time in UTC, such as 2026-11-22T03:00, to undo later deletions and changes.
-    #[arg(long, value_name = "TIME", requires = "url", value_parser = proto::text::parse_date)]
+    /// Read a versioned bucket as of this local time, such as 2026-11-22T03:00, to undo later deletions and changes.
+    #[arg(long, value_name = "TIME", requires = "url", value_parser = crate::values::date)]
     as_of: Option<u64>,
 }
 
