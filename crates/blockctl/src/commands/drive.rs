@@ -289,7 +289,7 @@ impl Replace {
         let old = find(context, &drive).await?;
         let disk = old.hardware.map(|disk| format!(" ({disk})")).unwrap_or_default();
         let (place, serial) = identify(context, &old.node_name, &path, serial).await?;
-        let action = format!("format {place}, and replace drive {}{disk} with it", drive_id(old.id));
+        let action = format!("format {place}, and replace {}{disk} with it", old.path);
         let change = context.destructive_change(&action, &path)?.patient(ADD_TIMEOUT);
         consent(context, Some(&old.node_name), &path, force.is_some()).await;
         let force = force.unwrap_or_default();

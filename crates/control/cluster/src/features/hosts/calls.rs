@@ -217,7 +217,9 @@ fn drain_drive(
     if request.drain {
         let slices = cx.state.known_slices(drive)?;
         let other_way = format!("To exchange the disk, run: blockctl drive replace {drive} DEVICE");
-        if let Err(refusal) = check_drain(cx, slices.into_iter(), &format!("drive {drive}"), &other_way) {
+        let row = &cx.state.drives()[&drive];
+        let target = format!("drive {} on host {}", row.path, cx.state.node_name(row.node));
+        if let Err(refusal) = check_drain(cx, slices.into_iter(), &target, &other_way) {
             return cx.core.wait_for_drives(call).map(Reply::Wait).ok_or(refusal);
         }
     }
