@@ -407,13 +407,9 @@ fn the_event_log_and_response_cache_are_bounded() {
 }
 
 #[test]
-fn the_remedy_for_an_invalid_setting_is_valid() {
-    let setting = Setting::parse("down_out", "1s").unwrap_err().failure().fix;
-    assert_eq!(setting, "blockctl config set down_out=5s");
-    let typed = setting.rsplit('=').next().unwrap();
-    assert_eq!(
-        Setting::parse("down_out", typed),
-        Ok(Setting::DownOut(5_000)),
-        "the remedy is a valid setting"
-    );
+fn an_invalid_setting_names_its_fault_and_guesses_no_value() {
+    for (value, cause) in [("7", "needs a unit"), ("100d", "must be between 0s and 90d")] {
+        let failure = Setting::parse("trash", value).unwrap_err().failure();
+        assert!(failure.cause.contains(cause) && !failure.fix.contains("trash="), "{failure:?}");
+    }
 }

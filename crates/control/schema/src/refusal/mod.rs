@@ -87,14 +87,18 @@ errors::refusals! {
         /// The value is malformed, or outside `low..=high`.
         BadSetting { key: String, value: String, low: String, high: String } => INVALID_SETTING {
             message: format!("Invalid value \"{value}\" for {key}"),
-            cause: format!("the value must be between {low} and {high}"),
-            fix: format!("blockctl config set {key}={}", shell_word(low)),
+            cause: match value.parse::<u64>().is_ok() && high.ends_with(char::is_alphabetic) {
+                true => format!("the value needs a unit, and must be between {low} and {high}"),
+                false => format!("the value must be between {low} and {high}"),
+            },
+            // A concrete value would be a guess, and a bound such as `trash=0s` switches a protection off.
+            fix: format!("choose a value in that range; `blockctl config get {key}` shows the present one"),
         }
         /// The value is none of the words that the setting accepts, such as `on` and `off`.
         BadSwitch { key: String, value: String } => INVALID_SETTING {
             message: format!("Invalid value \"{value}\" for {key}"),
-            cause: format!("the value must be {}", choices(key).0),
-            fix: format!("blockctl config set {key}={}", choices(key).1),
+            cause: format!("the value must be {}", choices(key)),
+            fix: format!("choose one of those; `blockctl config get {key}` shows the present one"),
         }
         // Invalid arguments.
         /// The name violates the naming rules.
@@ -448,11 +452,6 @@ impl AdminRefusal {
     }
 }
 
-/// Removes the spaces from a value such as `5 s`, so that a shell passes it as one word.
-fn shell_word(value: &str) -> String {
-    value.replace(' ', "")
-}
-
 /// Returns the name of the first volume in a list, without a snapshot's name or a remark.
 fn first_volume(names: &[String]) -> &str {
     names.first().and_then(|name| name.split(['@', ' ']).next()).unwrap_or("VOL")
@@ -471,6 +470,6 @@ fn adoption_advice(clones: &[Relative]) -> Option<&'static str> {
 }
 
 /// Returns the words that a setting accepts, as a phrase, and one of them as an example.
-fn choices(key: &str) -> (&'static str, &'static str) {
-    if key == "rebuild_pace" { ("gentle, balanced or urgent", "balanced") } else { ("on or off", "on") }
+fn choices(key: &str) -> &'static str {
+    if key == "rebuild_pace" { "gentle, balanced or urgent" } else { "on or off" }
 }

@@ -32,7 +32,7 @@ fn refusals_have_an_error_code_and_an_exit_code() -> Result<()> {
         .refused("volume create w --size 64MiB --copies 300", "E1209")?
         .exit_code(2)?
         .mentions(&["300"])?;
-    let remedy = "blockctl config set down_out=5s";
+    let remedy = "blockctl config get down_out";
     cluster.refused("config set down_out=1s", "E1005")?.exit_code(2)?.mentions(&["fix: ", remedy])?;
     cluster.refused("dev up --drive-size 1GiB", "E1955")?.exit_code(4)?;
     cluster.refused("recovery accept-loss v --yes", "E1218")?.exit_code(5)?;

@@ -392,8 +392,8 @@ mod tests {
         for setting in PACES.map(|pace| Setting::RebuildPace(pace.into())) {
             assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
         }
-        let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().failure().fix;
-        assert_eq!(remedy, "blockctl config set rebuild_pace=balanced");
+        let cause = Setting::parse("rebuild_pace", "on").unwrap_err().failure().cause;
+        assert_eq!(cause, "the value must be gentle, balanced or urgent");
     }
 
     #[test]
