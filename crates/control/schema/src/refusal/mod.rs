@@ -156,9 +156,12 @@ errors::refusals! {
         /// The node or drive cannot be removed because it stores replicas.
         HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 } => HOLDS_REPLICAS {
             message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "copy")),
-            cause: "removing it would reduce redundancy; a volume's last in-sync copies can only be given up \
-                    with blockctl recovery accept-stale VOLUME",
-            fix: format!("blockctl {} drain {name}", noun.as_str()),
+            cause: "removing it would reduce redundancy",
+            fix: format!(
+                "add its replacement unless the others can take its copies, and then run: blockctl {} drain {name}. \
+                 If it had a volume's last current copies, see docs/guides/lost-copies.md",
+                noun.as_str()
+            ),
         }
         /// The drive must be drained before it is removed.
         NotDrained { noun: ObjectKind, name: String } => DRIVE_NOT_DRAINED {

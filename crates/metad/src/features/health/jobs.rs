@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// A job may wait this long, for example for a host that reboots.
 const STALLED_AFTER: Duration = Duration::from_secs(600);
+/// The same for a drain that names an obstacle. New volumes may get fewer copies for as long as that drain lasts.
+const BLOCKED_DRAIN_AFTER: Duration = Duration::from_secs(15);
 /// The jobs of the backup daemons have their own checks, and a replacement has its drain. Balancing and consolidation
 /// may wait for ever.
 const WATCHED: [JobKind; 6] =
@@ -35,7 +37,11 @@ impl JobWatch {
 
     /// Returns a warning for each stalled job.
     pub fn checks(&self, now: Instant) -> Vec<HealthCheck> {
-        let stalled = self.0.values().filter(|(_, since)| now.duration_since(*since) >= STALLED_AFTER);
+        let limit = |job: &Job| {
+            let is_blocked_drain = job.kind() == JobKind::Drain && !job.problem.is_empty();
+            if is_blocked_drain { BLOCKED_DRAIN_AFTER } else { STALLED_AFTER }
+        };
+        let stalled = self.0.values().filter(|(job, since)| now.duration_since(*since) >= limit(job));
         stalled.map(|(job, _)| warning(job)).collect()
     }
 }
@@ -55,6 +61,15 @@ fn warning(job: &Job) -> HealthCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drain_with_an_obstacle_is_stalled_within_seconds() {
+        let mut watch = JobWatch::default();
+        let start = Instant::now();
+        let (kind, state) = (JobKind::Drain.into(), JobState::Running.into());
+        watch.observe(&[Job { kind, state, problem: "no host is left".into(), ..Job::default() }], start);
+        assert_eq!([14, 15].map(|secs| watch.checks(start + Duration::from_secs(secs)).len()), [0, 1]);
+    }
 
     #[test]
     fn a_job_is_stalled_until_it_advances_or_ends() {

@@ -118,7 +118,13 @@ fn check_drain(
         return Ok(());
     };
 
+    let is_trashed = state.trash().contains_key(&state.branches()[&branch].volume);
     let (code, remedy) = match obstacle {
+        // The copies of a volume in the trash cannot be changed.
+        Obstacle::NoHost if is_trashed => (
+            ErrorCode::TOO_FEW_NODES,
+            "add a host first, wait until that volume has left the trash, or erase it with `blockctl volume purge`",
+        ),
         Obstacle::NoHost => (ErrorCode::TOO_FEW_NODES, "add a host first, or give the volumes fewer copies"),
         Obstacle::NoSpace => (ErrorCode::NO_SPACE_FOR_JOB, "free space or add a drive first"),
     };
