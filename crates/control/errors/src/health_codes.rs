@@ -304,7 +304,8 @@ health_codes! {
     HOST_UNRESPONSIVE "Host has not examined itself"
 
     /// A drain, move, flatten, shrink or recovery has made no progress for ten minutes, or a drain has met an obstacle.
-    /// The message gives the reason if it is known. The job continues by itself once that is resolved. `blockctl job cancel JOB` gives it up.
+    /// The message gives the reason if it is known. The job continues by itself once that is resolved.
+    /// `blockctl job cancel JOB` gives it up.
     JOB_STALLED "A job makes no progress"
 
     /// The named metadata server could not unwrap the keys of encrypted volumes, so they could not be attached if it became

@@ -25,8 +25,11 @@ pub struct ValidatedStream {
 }
 
 pub fn invalid_stream(error: &StreamError) -> Failure {
-    Failure::new(ErrorCode::INVALID_STREAM, format!("invalid snapshot stream: {error}"))
-        .fix("export the snapshot again")
+    let fix = match error {
+        StreamError::Magic => "check the file; for a disk image, use `blockctl volume import`",
+        _ => "export the snapshot again",
+    };
+    Failure::new(ErrorCode::INVALID_STREAM, format!("invalid snapshot stream: {error}")).fix(fix)
 }
 
 impl ValidatedStream {

@@ -224,7 +224,12 @@ impl Import<'_> {
         let name = self.volume;
         let Begin { to, size, .. } = &self.stream.header;
         let request = v1::ListSnapshotsRequest { volume: name.into(), include_cold: false };
-        let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
+        let snapshots = match self.cluster.call(request, Rpc::list_snapshots) {
+            Err(error) if error.code == ErrorCode::NOT_FOUND => {
+                return Err(error.fix("this stream has only changes, so import the earlier streams first"));
+            }
+            listed => listed?.snapshots,
+        };
         let volume = self.cluster.volume(name)?;
         let find = |id: &str| snapshots.iter().find(|snapshot| hex::encode(&snapshot.id) == id);
         if find(&to.id).is_some() {
@@ -322,7 +327,10 @@ impl Import<'_> {
         latest.client.disconnect();
         let Some((offset, _)) = modified.iter().next() else { return Ok(stale) };
         Err(self.mismatch(format!("it was modified after {}, first at byte {offset}", target.latest)).fix(
-            format!("import into a new volume, or give up the changes: {}", restore_command(&target.base)),
+            format!(
+                "import all streams into a new volume, or give up the changes: {}",
+                restore_command(&target.base)
+            ),
         ))
     }
 

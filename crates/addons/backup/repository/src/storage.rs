@@ -110,7 +110,7 @@ impl Location {
         let url = url::Url::parse(&self.url).ok().filter(|url| url.scheme() == "file");
         url.and_then(|url| url.to_file_path().ok()).ok_or_else(|| {
             self.invalid(
-                "give nfs://SERVER/EXPORT, smb://SERVER/SHARE, s3://BUCKET/PREFIX or an absolute path",
+                "give nfs://SERVER/EXPORT, smb://SERVER/SHARE, s3://BUCKET/PREFIX, proxmox://STORAGE or an absolute path",
             )
         })
     }

@@ -296,7 +296,8 @@ fn explain_usage(evidence: &Evidence, mut finding: Finding, drive: &Drive) -> Fi
         None => finding
             .cause(format!("{usage}, and no drive that could take its copies is much emptier"))
             .remedy(format!(
-                "add a drive, or free space with fstrim in guests or by deleting snapshots; {consequence}"
+                "add a drive, or free space with fstrim in guests, by deleting snapshots or by emptying the trash; \
+                 {consequence}"
             ))
             .next_on(node_name, "blockctl drive add DEVICE"),
     }

@@ -1,9 +1,9 @@
 //! The events and refusals of the catalog, and their wording.
 
 use super::Source;
-use crate::properties::{Change, Property, exact_size};
+use crate::properties::{Change, Property, Syntax, exact_size};
 use crate::rows::Owner;
-use proto::text::format_size;
+use proto::text::{ParseError, format_size, parse_typed_size};
 use std::fmt;
 
 /// The number of users that a refusal names.
@@ -54,8 +54,11 @@ errors::refusals! {
         /// The value is not one of those that `expected` describes.
         BadValue { property: Property, value: String, expected: String } => INVALID_PROPERTY {
             message: format!("Invalid value {value:?} for {property}"),
-            cause: format!("expected {expected}"),
-            fix: format!("correct the value, or remove the property with {property}=inherit"),
+            cause: match (property.spec().syntax, parse_typed_size(value)) {
+                (Syntax::Size | Syntax::Rate(_), Err(error @ ParseError::SizeWithoutUnit(_))) => error.to_string(),
+                _ => format!("expected {expected}"),
+            },
+            fix: "correct the value; docs/reference/properties.md describes the properties",
         }
         /// The property of the existing volume `name` cannot be changed in this way.
         OnlyAtCreation { name: String, property: Property } => FIXED_PROPERTY {

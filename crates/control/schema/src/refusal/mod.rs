@@ -105,7 +105,7 @@ errors::refusals! {
         BadName { name: String, fault: NameError } => INVALID_NAME {
             message: format!("Invalid name \"{name}\""),
             cause: fault.to_string(),
-            fix: "choose another name, such as vol-1",
+            fix: "choose another name",
         }
         /// The volume size is invalid. `nearest` is the closest valid size.
         BadSize { size: u64, nearest: u64 } => INVALID_SIZE {
@@ -150,7 +150,7 @@ errors::refusals! {
         Exists { noun: ObjectKind, name: String } => NAME_IN_USE {
             message: format!("A {} named {name} already exists", noun.as_str()),
             cause: "names must be unique",
-            fix: format!("blockctl {} show {name}", noun.as_str()),
+            fix: format!("choose another name, or see: blockctl {} show {name}", noun.as_str()),
         }
         // Nodes and drives.
         /// The node or drive cannot be removed because it stores replicas.
@@ -193,7 +193,10 @@ errors::refusals! {
         Attached { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
             message: format!("Volume {name} is attached on host {node_name}"),
             cause: "a guest is using the volume",
-            fix: format!("detach it on host {node_name}, or: blockctl volume delete {name} --force=REASON"),
+            fix: format!(
+                "stop the guest, or detach the volume on host {node_name}. To cut the guest off instead: blockctl \
+                 volume delete {name} --force=REASON"
+            ),
         }
         /// The volume is being created or grown, or has no session for the request yet.
         NotReady { name: String } => VOLUME_NOT_READY {
@@ -225,7 +228,9 @@ errors::refusals! {
                 counted(nodes, "host")
             ),
             fix: match have {
-                0 => "add hosts and drives: blockctl drive add PATH".into(),
+                0 if *full > 0 => "free space, or add a drive: blockctl drive add DEVICE".into(),
+                0 => "start the hosts that are down, or add a drive that `blockctl drive list --available` offers: \
+                      blockctl drive add DEVICE".into(),
                 n => format!("add hosts, or ask for fewer copies: at most {n}"),
             },
         }
@@ -472,7 +477,7 @@ fn adoption_advice(clones: &[Relative]) -> Option<&'static str> {
     )
 }
 
-/// Returns the words that a setting accepts, as a phrase, and one of them as an example.
+/// Returns the words that a setting accepts, as a phrase.
 fn choices(key: &str) -> &'static str {
     if key == "rebuild_pace" { "gentle, balanced or urgent" } else { "on or off" }
 }

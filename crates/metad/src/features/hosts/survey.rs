@@ -102,18 +102,18 @@ pub async fn obstacle(
                 (!host.has_power_control).then(|| format!("blockd-power.socket is not active on host {name}"))
             }
         };
+        // A harm to other hosts' guests comes first, because the way around a local obstacle is a reboot by hand.
+        if kind != JobKind::Shutdown && facts.host(*node).is_some() {
+            let check = stop_check(metad, *node).await?;
+            if !check.ok {
+                return Ok(Some(match check.losses.first() {
+                    Some(loss) => format!("volume {} needs it ({})", loss.volume, loss.impact),
+                    None => "the metadata quorum needs its metadata server".into(),
+                }));
+            }
+        }
         if local.is_some() {
             return Ok(local);
-        }
-        if kind == JobKind::Shutdown {
-            continue;
-        }
-        let check = stop_check(metad, *node).await?;
-        if !check.ok {
-            return Ok(Some(match check.losses.first() {
-                Some(loss) => format!("volume {} needs it ({})", loss.volume, loss.impact),
-                None => "the metadata quorum needs its metadata server".into(),
-            }));
         }
     }
     if kind != JobKind::Shutdown {

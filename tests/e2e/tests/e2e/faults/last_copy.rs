@@ -175,7 +175,7 @@ fn stale_replica_is_accepted_on_confirmation_and_the_dead_nodes_are_removed() ->
     plan.uint("ranges/0/stale_since_ms")?;
     eventually(60, || cluster.refused("recovery accept-stale v", "E1921"))?
         .mentions(&["STALE SINCE", "v@after"])?;
-    cluster.refused("host remove n1 --yes", "E1101")?.mentions(&["accept-stale"])?;
+    cluster.refused("host remove n1 --yes", "E1101")?.mentions(&["lost-copies.md"])?;
     eventually(60, || cluster.ctl("recovery accept-stale v --yes --reason fire"))?;
 
     for export in ["v", "v@before", "v@after.incomplete"] {

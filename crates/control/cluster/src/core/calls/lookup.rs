@@ -4,6 +4,7 @@
 //! has done that before the handler runs.
 
 use crate::state::MetaState;
+use errors::{ErrorCode, Failure};
 use proto::{BranchId, DriveId, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::SnapshotName;
@@ -29,10 +30,16 @@ pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRe
 
 /// Looks up a volume that is not in the trash.
 pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
-    state
-        .volume_named(name)
-        .map(|(id, _)| id)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
+    if let Some((id, _)) = state.volume_named(name) {
+        return Ok(id);
+    }
+    if state.trash().values().any(|trashed| trashed.volume.name == name) {
+        let failure = Failure::new(ErrorCode::NOT_FOUND, format!("No such volume: {name}"))
+            .cause("it was deleted, and is in the trash")
+            .fix(format!("to bring it back: blockctl restore {name} trash"));
+        return Err(failure.into());
+    }
+    Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
 }
 
 /// Looks up a snapshot that administrators can see. Returns its name and its key, which is the branch of the volume's

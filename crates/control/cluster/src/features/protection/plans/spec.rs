@@ -108,7 +108,10 @@ pub(super) fn check(cx: &BackupContext, spec: &PlanSpec) -> Result<()> {
         return Err(invalid(spec, "it makes backups, although it says that its guests need none"));
     }
     if spec.rewind_ms != 0 && !(MINUTE..=REWIND_MAX_MS).contains(&spec.rewind_ms) {
-        return Err(invalid(spec, "it can rewind by 1m to 48h"));
+        return Err(invalid(
+            spec,
+            format!("it can rewind by 1m to 48h, but not by {}", proto::text::format_ms(spec.rewind_ms)),
+        ));
     }
     if let Some(snapshots) = &spec.snapshots {
         check_schedule(spec, &snapshots.schedule)?;

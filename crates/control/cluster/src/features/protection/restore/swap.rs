@@ -44,7 +44,7 @@ pub(super) fn side_name(name: &str, index: usize, word: &str, job: JobId) -> Res
     if project_of(&stem) != project_of(name) || stem.ends_with('/') {
         return Err(Failure::new(ErrorCode::NOT_RECOVERED, format!("volume {name} cannot be restored"))
             .cause("the name of its project leaves no room for a temporary name")
-            .fix("use `blockctl backup restore` or `blockctl volume undelete`")
+            .fix("use `blockctl backup restore`, or restore the volume on the dashboard's page Trash")
             .into());
     }
     Ok(stem + &suffix)

@@ -226,7 +226,9 @@ fn unknown_point(subject: &Subject, word: &str, points: &[Point]) -> Failure {
     let name = &subject.name;
     let failure =
         Failure::new(ErrorCode::UNKNOWN_GUEST_OR_POINT, format!("{name} has no usable point {word:.300}"))
-            .fix(format!("choose one from: blockctl timeline {name}"));
+            .fix(format!(
+                "give a @SNAPSHOT, a time such as 14:32, or a point from: blockctl timeline {name}"
+            ));
     let mut repositories = BTreeSet::new();
     let candidates = Vec::from_iter(points.iter().filter(|point| point.is_usable()).filter_map(|point| {
         let v1::TimelinePoint { id, taken_ms, repository, .. } = &point.shown;
