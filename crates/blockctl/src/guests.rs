@@ -17,10 +17,12 @@ pub async fn resolve(control: &Control, query: &str) -> Result<String> {
     choose(&listed.guests, query)
 }
 
-fn choose(guests: &[v1::GuestSummary], query: &str) -> Result<String> {
+/// Like [`resolve`], with the cluster's list of guests.
+pub fn choose(guests: &[v1::GuestSummary], query: &str) -> Result<String> {
     let has_name =
         |guest: &v1::GuestSummary| guest.name == query || guest.disks.iter().any(|disk| disk.volume == query);
-    if query.is_empty() || guests.iter().any(has_name) {
+    let exists = |guest: &v1::GuestSummary| guest.state() != v1::GuestState::Absent;
+    if query.is_empty() || guests.iter().any(|guest| has_name(guest) && exists(guest)) {
         return Ok(query.into());
     }
 
@@ -29,8 +31,12 @@ fn choose(guests: &[v1::GuestSummary], query: &str) -> Result<String> {
         Ok(vmid) => Vec::from_iter(guests.iter().filter(|guest| guest.vmid() == Some(vmid))),
         Err(_) => Vec::from_iter(guests.iter().filter(|guest| guest.title == query)),
     };
-    if found.iter().any(|guest| guest.state() != v1::GuestState::Absent) {
-        found.retain(|guest| guest.state() != v1::GuestState::Absent);
+    // A deleted guest keeps its name against a title, which a guest's user can choose. It does not hide a number.
+    let is_number = query.parse::<u32>().is_ok();
+    if found.iter().any(|guest| exists(guest)) && (is_number || !guests.iter().any(has_name)) {
+        found.retain(|guest| exists(guest));
+    } else if guests.iter().any(has_name) {
+        return Ok(query.into());
     }
 
     match found[..] {
@@ -69,11 +75,14 @@ mod tests {
             guest("vm-102", "vm-100", v1::GuestState::Protected),
             guest("vm-103", "vm-100-disk-0", v1::GuestState::Protected),
             guest("vm-90", "mail", v1::GuestState::Absent),
+            guest("100", "", v1::GuestState::Absent),
+            guest("vm-104", "vm-90", v1::GuestState::Protected),
         ];
         for (query, name) in [
             ("100", "vm-100"),
             ("101", "lab/vm-101"),
             ("90", "vm-90"),
+            ("vm-90", "vm-90"),
             ("mail", "vm-100"),
             ("vm-100", "vm-100"),
             ("vm-100-disk-0", "vm-100-disk-0"),

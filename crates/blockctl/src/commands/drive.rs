@@ -287,6 +287,7 @@ impl Replace {
     async fn run(self, context: &Context) -> Result<Output> {
         let Replace { drive, path, serial, force, waiting } = self;
         let old = find(context, &drive).await?;
+        let path = path.strip_prefix(&format!("{}:", old.node_name)).map_or(path.clone(), String::from);
         let disk = old.hardware.map(|disk| format!(" ({disk})")).unwrap_or_default();
         let (place, serial) = identify(context, &old.node_name, &path, serial).await?;
         let action = format!("format {place}, and replace {}{disk} with it", old.path);

@@ -94,10 +94,14 @@ impl Set {
     pub async fn run(mut self, context: &Context, listed: &v1::ProtectionPlans) -> Result<Output> {
         let control = context.control()?;
         for target in &mut self.targets {
-            let is_number = target.parse::<u32>().is_ok();
-            let guest = if is_number { Some(target.as_str()) } else { target.strip_prefix("guest:") };
-            if let Some(guest) = guest {
-                *target = format!("guest:{}", crate::guests::resolve(&control, guest).await?);
+            if target == "cluster" {
+                continue;
+            }
+            let guest = target.strip_prefix("guest:");
+            let name = crate::guests::resolve(&control, guest.unwrap_or(target)).await?;
+            // A word without a prefix that finds no guest is left for the leader to refuse.
+            if guest.is_some() || (name != *target && !target.contains(':')) {
+                *target = format!("guest:{name}");
             }
         }
 

@@ -70,7 +70,8 @@ pub async fn volume_or_disks(control: &Control, name: &str) -> Result<Vec<String
         Err(error) if error.exit == exit::NOT_FOUND => {}
         Err(error) => return Err(error),
     }
-    disks_of(&empty_if_denied(control.call(v1::ListRequest {}, Rpc::list_guests).await)?.guests, name)
+    let guests = empty_if_denied(control.call(v1::ListRequest {}, Rpc::list_guests).await)?.guests;
+    disks_of(&guests, &crate::guests::choose(&guests, name)?)
 }
 
 fn disks_of(guests: &[v1::GuestSummary], name: &str) -> Result<Vec<String>> {
