@@ -59,7 +59,7 @@ health_codes! {
     BACKUP_TASKS_STALLED "No backup daemon is working"
 
     /// A plan has backed a guest up, and none does now, because the name, the labels or the class of a disk have
-    /// changed. Give the guest a plan with `blockctl plan set NAME --for guest:GUEST`. If it needs no protection, add
+    /// changed. Give the guest a new plan with `blockctl plan set NEW --for guest:GUEST`. If it needs no protection, add
     /// `--rewind none`. Its existing backups do not expire.
     BACKUP_UNCOVERED "A guest is no longer backed up"
 

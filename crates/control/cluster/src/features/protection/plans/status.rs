@@ -500,7 +500,8 @@ pub(super) fn lost_backups_checks(state: &MetaState) -> Vec<HealthCheck> {
     let lost = rows.filter(|(disk, row)| row.has_lost_backups && is_captured(state, **disk));
     let warn = |name: String| {
         let text = format!("No plan backs up {name} any more");
-        let action = format!("give it a plan: blockctl plan set NAME --for guest:{name}");
+        // `--for` replaces the targets of an existing plan, whose other guests would lose their protection.
+        let action = format!("give it a plan with a new name: blockctl plan set NEW --for guest:{name}");
         HealthCheck::warning(health_codes::BACKUP_UNCOVERED, text, action).incident(name)
     };
     BTreeSet::from_iter(lost.map(|(disk, _)| guest_name(state, *disk))).into_iter().map(warn).collect()
