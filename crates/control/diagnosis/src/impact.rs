@@ -45,6 +45,8 @@ const HARMS: &[Harm] = &[
             codes::AWAITING_ABSENT_HOST,
             codes::COPIES_UNDECIDED,
             codes::HOST_DOWN,
+            codes::HOST_FLAPPING,
+            codes::HOST_MAINTENANCE,
             codes::KEY_MISSING,
             codes::RESCUE_UNFINISHED,
             codes::SHARE_UNAVAILABLE,
@@ -94,8 +96,8 @@ pub(crate) fn impact(findings: &[Finding]) -> Impact {
     let mut are_all_named = true;
     for harm in HARMS {
         // The guests of a dead host have ended with it, and Proxmox VE may have started them elsewhere.
-        let causes =
-            Vec::from_iter(with(harm.codes).filter(|one| one.code != codes::HOST_DOWN || one.strands_guests));
+        let is_harmful = |one: &&Finding| !ABSENT_HOST.contains(&one.code.as_str()) || one.strands_guests;
+        let causes = Vec::from_iter(with(harm.codes).filter(is_harmful));
         let is_complete = causes.iter().all(|one| (1..HealthCheck::GUESTS_MAX).contains(&one.guests().len()));
         are_all_named &= is_complete;
 

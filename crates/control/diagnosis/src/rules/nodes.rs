@@ -22,7 +22,9 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             let Some(node) = evidence.node(id) else { return finding };
             match &*finding.code {
                 health_codes::HOST_DOWN => explain_down(evidence, finding, node),
-                health_codes::HOST_FLAPPING => show_log(evidence, finding, &node.name),
+                health_codes::HOST_FLAPPING => {
+                    show_log(evidence, name_guests(evidence, finding, node), &node.name)
+                }
                 _ => explain_maintenance(evidence, finding, node),
             }
         },
@@ -87,8 +89,8 @@ fn explain_maintenance(evidence: &Evidence, finding: Finding, node: &Node) -> Fi
         check.code == health_codes::AWAITING_ABSENT_HOST
             && check.subject.as_ref().is_some_and(|subject| subject.node == Some(node.id))
     });
-    if is_awaited && !node.up {
-        // The end of the maintenance would release no volume.
+    if !node.up && (is_awaited || !finding.guests().is_empty()) {
+        // The end of the maintenance would release no volume, and bring no guest back.
         return explain_down(evidence, finding, node).operation(RepairKind::Manual);
     }
     // A job that has begun the maintenance also ends it.
@@ -99,17 +101,24 @@ fn explain_maintenance(evidence: &Evidence, finding: Finding, node: &Node) -> Fi
     }
 }
 
-/// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
-fn explain_down(evidence: &Evidence, mut finding: Finding, node: &Node) -> Finding {
-    let Node { name, data_address, .. } = node;
-    if !finding.guests().is_empty() {
-        let guests = enumerate(finding.guests());
-        finding.summary += &format!("; {guests} ran there");
-
-        let is_machine_up =
-            evidence.probes_to(node.id).any(|probe| probe.accepted || is_refused(&probe.small_error));
-        finding.strands_guests = is_machine_up || evidence.is_running(node);
+/// Adds the guests of a host that counts as down, and whether they still run there without their disks.
+fn name_guests(evidence: &Evidence, mut finding: Finding, node: &Node) -> Finding {
+    if finding.guests().is_empty() {
+        return finding;
     }
+    let guests = enumerate(finding.guests());
+    finding.summary += &format!("; {guests} ran there");
+
+    let is_machine_up =
+        evidence.probes_to(node.id).any(|probe| probe.accepted || is_refused(&probe.small_error));
+    finding.strands_guests = is_machine_up || evidence.is_running(node);
+    finding
+}
+
+/// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
+fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
+    let Node { name, data_address, .. } = node;
+    let finding = name_guests(evidence, finding, node);
 
     if let Some(examination) = evidence.examination(node.id) {
         if let Some(hung) = examination.problems.iter().find(|one| one.kind() == NodeProblemKind::EventLoop) {
@@ -150,9 +159,10 @@ fn explain_down(evidence: &Evidence, mut finding: Finding, node: &Node) -> Findi
             format!("nothing responds at {data_address} ({error}), so the host is off, hung or disconnected"),
             "check the host's power and network, and that blockd runs",
         ),
-        None => {
-            ("unknown; the cluster receives no heartbeat from it".into(), "start the host and its blockd")
-        }
+        None => (
+            "unknown; the cluster receives no heartbeat from it".into(),
+            "check the host's power, and that its blockd runs",
+        ),
     };
     let finding = finding.cause(cause).remedy(remedy);
     let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METADATA_SERVER_DOWN);
