@@ -83,8 +83,8 @@ const SLOW: &[&str] = &[
     codes::VOLUME_SLOW,
 ];
 
-/// Returns what the guests notice of these problems.
-pub(crate) fn impact(findings: &[Finding]) -> Impact {
+/// Returns what the guests notice of these problems. `guest_count` is the number of all guests, if it is known.
+pub(crate) fn impact(findings: &[Finding], guest_count: Option<usize>) -> Impact {
     let with = |codes: &'static [&str]| findings.iter().filter(move |one| codes.contains(&one.code.as_str()));
     let has = |codes| with(codes).next().is_some();
     if has(NO_LEADER) {
@@ -121,7 +121,8 @@ pub(crate) fn impact(findings: &[Finding]) -> Impact {
     // The reassurance comes only if every guest that is affected has been named.
     let is_guest_affected = !sentences.is_empty();
     let is_certain = are_all_named && !has(UNCERTAIN);
-    if is_certain {
+    let are_all_affected = is_guest_affected && guest_count.is_some_and(|count| named.len() >= count);
+    if is_certain && !are_all_affected {
         let has_others = is_guest_affected || with(ABSENT_HOST).any(|one| !one.guests().is_empty());
         let guests = if has_others { "Your other guests" } else { "Your guests" };
         let caveat = if has(&[codes::DRIVE_NEARLY_FULL]) {
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
     use grpc::v1::Health;
 
-    /// Parses problems such as `CODE=a,b`, which has the guests `a` and `b`. All of them are errors.
+    /// Parses problems such as `CODE=a,b`, which has the guests `a` and `b`. All of them are errors, and the cluster has six guests.
     fn impact_of(problems: &str) -> (String, bool) {
         let parse = |word: &str| {
             let (code, guests) = word.split_once('=').unwrap_or((word, ""));
@@ -168,7 +169,7 @@ mod tests {
                 HealthCheck { code: code.into(), health: Health::Err.into(), guests, ..Default::default() };
             crate::rules::convert(&check)
         };
-        let impact = impact(&Vec::from_iter(problems.split_whitespace().map(parse)));
+        let impact = impact(&Vec::from_iter(problems.split_whitespace().map(parse)), Some(6));
         (impact.text, impact.is_serious)
     }
 
@@ -197,11 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_reassures_while_an_affected_guest_is_unknown() {
+    fn nothing_reassures_if_an_affected_guest_is_unknown_or_none_is_spared() {
         for problems in [
             "KEY_MISSING",
             "VOLUME_FROZEN=a KEY_MISSING",
             "DRIVE_FULL=a HOST_UNREPORTED",
+            "DRIVE_FULL=a,b,c,d,e,f",
             "METADATA_NO_QUORUM",
         ] {
             let (text, is_serious) = impact_of(problems);

@@ -63,10 +63,14 @@ pub fn status(evidence: Evidence, earlier: &[NodeExamination]) -> ClusterStatus 
     rules::arrange(&evidence, &mut findings);
     let status = evidence.sample.status.unwrap_or_default();
     let checks = Vec::from_iter(findings.iter().map(short_form));
+    let guest_count = status
+        .protection
+        .as_ref()
+        .map(|guests| guests.not_backed_up.len() + (guests.backed_up + guests.exempt) as usize);
     ClusterStatus {
         health: checks.iter().map(|check| check.health).fold(status.health, i32::max),
         checks,
-        impact: Some(crate::impact::impact(&findings)),
+        impact: Some(crate::impact::impact(&findings, guest_count)),
         problems: findings.into_iter().map(|finding| finding.message).collect(),
         ..status
     }

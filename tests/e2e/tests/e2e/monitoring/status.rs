@@ -77,10 +77,7 @@ fn bad_news_begins_with_the_guests() -> Result<()> {
 
     // Only blockd dies. The machine still responds, so its guest is there and waits.
     cluster.kill("n1")?;
-    expect_start(
-        "web cannot use its disks. Your other guests keep running.\nHost n1 is down; web ran there",
-        true,
-    )?;
+    expect_start("web cannot use its disks.\nHost n1 is down; web ran there", true)?;
     drop(guest);
     cluster.destroy()
 }
