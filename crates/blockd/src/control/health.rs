@@ -188,9 +188,8 @@ fn reason(state: &DriveState) -> String {
             format!("the cluster refused to confirm the drive: {}", node::describe_refusal(refusal))
         }
         DriveState::RolledBack => {
-            "the drive was restored from an image or copied, so its copies cannot be trusted. Add a \
-             replacement drive, then run blockctl drive drain DRIVE and blockctl drive remove DRIVE on this one \
-             (docs/guides/hosts-and-drives.md#replace-a-drive)"
+            "the drive was restored from an image or copied, so its copies cannot be trusted. Replace it: \
+             blockctl drive replace DRIVE DEVICE (docs/guides/hosts-and-drives.md#replace-a-drive)"
                 .into()
         }
         DriveState::Failed(failure) => format!("{failure}. {}", remedy(failure)),

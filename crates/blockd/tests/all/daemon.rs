@@ -361,7 +361,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     for want in [
         "/drive (0000000000000064) is not serving (rolled-back for ",
         "s): the drive was restored from an image or copied",
-        "Add a replacement drive",
+        "blockctl drive replace",
         "/gone is not serving (failed for ",
         "s): cannot mount it: ",
         "No such file",

@@ -140,8 +140,8 @@ health_codes! {
 
     /// Some blocks are corrupt or unreadable. They are repaired automatically from other copies, and
     /// guests are unaffected as long as one copy is intact. `VOLUME_DAMAGED` reports blocks that
-    /// are bad on every copy. If a drive keeps developing bad blocks, retire it with
-    /// `blockctl drive drain DRIVE`.
+    /// are bad on every copy. If a drive keeps developing bad blocks, run
+    /// `blockctl drive replace DRIVE DEVICE`.
     DRIVE_BAD_BLOCKS "Drive has bad blocks"
 
     /// The host reported the drive as failed, or has not served it for two seconds. Its copies are
@@ -154,8 +154,8 @@ health_codes! {
     /// checks all its data. Replace the drive if the counts grow. Otherwise run `blockctl drive clear DRIVE`.
     DRIVE_ERRORS "Drive has had errors"
 
-    /// The device's own SMART assessment predicts a failure. It still works, so retire it now: add a
-    /// replacement with `blockctl drive add`, and run `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
+    /// The device's own SMART assessment predicts a failure. It still works, so replace it now:
+    /// `blockctl drive replace DRIVE DEVICE`.
     DRIVE_FAILING "Drive predicts its own failure"
 
     /// Usage is above `full_percent` (default 95). The remaining space is reserved for resync and
@@ -181,7 +181,7 @@ health_codes! {
     /// After a crash or a power failure, the drive lacked data that it had reported as flushed. It probably ignores
     /// flushes, and will lose data in the next power failure too. A volume never goes on from such drives alone while
     /// another copy is absent. The warning stays until the drive is removed. Replace it with a drive that has power-loss
-    /// protection: `blockctl drive add`, `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
+    /// protection: `blockctl drive replace DRIVE DEVICE`.
     DRIVE_IGNORES_FLUSHES "Drive has lost flushed data"
 
     /// The drive is a RAM disk, or a file on a file system such as tmpfs. A reboot erases it, and a power cut erases
@@ -189,7 +189,7 @@ health_codes! {
     DRIVE_IN_MEMORY "Drive exists only in memory"
 
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
-    /// repaired from other copies. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
+    /// repaired from other copies. If the count keeps rising, run `blockctl drive replace DRIVE DEVICE`.
     DRIVE_MEDIA_ERRORS "Drive has new media errors"
 
     /// Usage is above `critical_percent` (default 90). At `full_percent`, writes that need new space
@@ -206,8 +206,8 @@ health_codes! {
     DRIVE_RETRIED "Drive has failed and is in use again"
 
     /// The drive may be missing acknowledged writes. Its copies are no longer read, and are rebuilt
-    /// on other drives. Add a replacement with `blockctl drive add` unless other drives can take the
-    /// copies, and then drain and remove this drive. E1106 lists the steps.
+    /// on other drives. Run `blockctl drive replace DRIVE DEVICE`. E1106 lists the steps if you have
+    /// no other device.
     DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
     /// These drives have not verified all their data for twice the period in the setting `scrub`, and for at least a
@@ -217,7 +217,7 @@ health_codes! {
 
     /// The drive takes more than 20 ms per operation, and is ten times slower than drives with a comparable load.
     /// Check its SMART data, the kernel log, and whether other programs use the device. If the device is at fault,
-    /// retire it with `blockctl drive drain DRIVE`.
+    /// run `blockctl drive replace DRIVE DEVICE`.
     DRIVE_SLOW "Drive is much slower than the others"
 
     /// A test read has failed or timed out, although the drive still counts as up. The kernel

@@ -230,8 +230,7 @@ fn memory_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
 
 /// Returns the most serious problem in a device's health data.
 fn device_check(subject: &str, drive: DriveId, health: &DeviceHealth, wall_ms: u64) -> Option<HealthCheck> {
-    let replace =
-        format!("add a replacement with blockctl drive add PATH, then run blockctl drive drain {drive}");
+    let replace = format!("replace it: blockctl drive replace {drive} DEVICE");
     let is_new = |rose_ms: &u64| wall_ms.saturating_sub(*rose_ms) < MEDIA_ERROR_WARNING_MS;
     if health.passed == Some(false) {
         let text = format!("{subject} fails its SMART self-assessment");

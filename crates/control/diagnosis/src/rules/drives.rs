@@ -7,6 +7,7 @@ use crate::evidence::Evidence;
 use crate::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
 use grpc::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
+use proto::JobId;
 use proto::text::{count, drive_id, format_size};
 
 /// How many times slower than the median of the other drives a slow drive is.
@@ -23,11 +24,20 @@ const WAITS_PER_READ: f64 = 10.0;
 /// The forecast causes a warning this many days before the cluster is full.
 const FORECAST_DAYS: f64 = 14.0;
 
+/// The problems that end only when the drive is replaced.
+const NEED_REPLACEMENT: &[&str] = &[
+    health_codes::DRIVE_FAILING,
+    health_codes::DRIVE_IGNORES_FLUSHES,
+    health_codes::DRIVE_IN_MEMORY,
+    health_codes::DRIVE_ROLLED_BACK,
+    health_codes::DRIVE_WEARING_OUT,
+];
+
 pub fn check(evidence: &Evidence, report: &mut Report) {
     if !evidence.has_leader() {
         return;
     }
-    // The remedy for a bad drive is to drain it, which must end the warning.
+    // A bad drive that has been drained can do no harm, so it needs no warning.
     let is_drained = |drive: &Drive| drive.state() == v1::DriveState::Draining && drive.replicas == 0;
     for (drive, sample) in evidence.drives().filter(|(drive, _)| !is_drained(drive)) {
         if !report.findings.iter().any(|known| {
@@ -36,26 +46,22 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             report.findings.extend(unresponsive(evidence, drive).or_else(|| slow(evidence, drive, sample)));
         }
     }
-    report.refine(&[health_codes::DRIVE_FAILING, health_codes::DRIVE_WEARING_OUT], |finding| {
-        match finding.scope {
-            Scope::Drive(id) => finding.next(format!("blockctl drive drain {}", drive_id(id))),
-            _ => finding,
-        }
+    report.refine(NEED_REPLACEMENT, |finding| match finding.scope {
+        Scope::Drive(id) => finding.next(replace_command(id)),
+        _ => finding,
     });
     report.refine(&[health_codes::DRIVE_DOWN], |finding| {
         let Scope::Drive(id) = finding.scope else { return finding };
         if finding.advises_rescue() {
             return finding.next(health_codes::RESCUE_COMMAND);
         }
+        if let Some(job) = replacement_of(evidence, id) {
+            let remedy = "it is being replaced; the job shows its progress, or the obstacle";
+            return finding.remedy(remedy).next(format!("blockctl job show {}", JobId(job.id)));
+        }
         finding
             .remedy("replace the drive, unless it is only disconnected or still being mounted")
-            .next(format!("blockctl drive replace {} DEVICE", drive_id(id)))
-    });
-    report.refine(&[health_codes::DRIVE_IN_MEMORY], |finding| match finding.scope {
-        Scope::Drive(id) => finding
-            .remedy("replace it with a disk")
-            .next(format!("blockctl drive replace {} DEVICE", drive_id(id))),
-        _ => finding,
+            .next(replace_command(id))
     });
     report.refine(&[health_codes::DRIVE_GROWN], |finding| match finding.scope {
         Scope::Drive(id) => finding.next(format!("blockctl drive grow {}", drive_id(id))),
@@ -76,6 +82,19 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     forecast_history_memory(evidence, report);
 }
 
+/// A bare drain would be refused on three hosts with one drive each.
+fn replace_command(drive: u64) -> String {
+    format!("blockctl drive replace {} DEVICE", drive_id(drive))
+}
+
+fn replacement_of(evidence: &Evidence, drive: u64) -> Option<&v1::Job> {
+    evidence.sample.jobs.iter().find(|job| {
+        job.kind() == v1::JobKind::Replace
+            && job.state() == v1::JobState::Running
+            && job.target.contains(&drive_id(drive))
+    })
+}
+
 fn name(drive: &Drive) -> String {
     format!("Drive {} on host {}", drive_id(drive.id), drive.node_name)
 }
@@ -86,9 +105,9 @@ fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
         .about(Rank::Drive, Scope::Drive(drive.id))
         .remedy(format!(
             "check the kernel log of {node_name}, and the SMART data and other users of {path}; if the \
-             device is at fault, add a replacement and drain this drive"
+             device is at fault, replace it"
         ))
-        .next(format!("blockctl drive drain {}", drive_id(drive.id)))
+        .next(replace_command(drive.id))
 }
 
 fn unresponsive(evidence: &Evidence, drive: &Drive) -> Option<Finding> {

@@ -50,6 +50,7 @@ fn kind(finding: &Finding) -> RepairKind {
             codes::DRIVE_DOWN
             | codes::DRIVE_ERRORS
             | codes::DRIVE_FAILING
+            | codes::DRIVE_IGNORES_FLUSHES
             | codes::DRIVE_IN_MEMORY
             | codes::DRIVE_MEDIA_ERRORS
             | codes::DRIVE_ROLLED_BACK

@@ -392,7 +392,7 @@ fn a_slow_drive_comes_before_its_symptoms_and_an_unrelated_warning_after_them() 
     assert_eq!(evidence.codes(), ["VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
     evidence.result_of(3).drives[0].read_seconds = Some(0.1);
     assert_eq!(evidence.codes(), ["DRIVE_SLOW", "VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
-    assert_eq!(evidence.verdict().next_command, "blockctl drive drain 0000000000000003");
+    assert_eq!(evidence.verdict().next_command, "blockctl drive replace 0000000000000003 DEVICE");
     evidence.result_of(3).drives[0].error = "timed out".into();
     assert_eq!(evidence.verdict().code, "DRIVE_TEST_FAILED");
 }

@@ -82,7 +82,8 @@ impl Observer {
             .map(|tests| (tests.if_current(&nodes), tests.earlier.clone()))
             .unwrap_or_default();
         let metads = metad_samples(members, &status);
-        let measured = self.measure(members, nodes, drives);
+        let jobs = locked(&self.latest).as_ref().map(|cached| cached.sample.jobs.clone()).unwrap_or_default();
+        let measured = ClusterSample { jobs, ..self.measure(members, nodes, drives) };
         let roster = members.driver.roster();
         let evidence = Evidence {
             sample: ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, metads, ..measured },

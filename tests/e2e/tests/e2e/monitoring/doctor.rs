@@ -196,14 +196,14 @@ fn doctor_names_a_slow_drive() -> Result<()> {
         &cluster,
         "v",
         "DRIVE_SLOW",
-        &["on host n2 is slow", "recent writes take", "blockctl drive drain"],
+        &["on host n2 is slow", "recent writes take", "blockctl drive replace"],
     )?;
-    let advice = status::expect(&cluster, "on host n2 is slow", &["add a replacement"])?;
+    let advice = status::expect(&cluster, "on host n2 is slow", &["replace it"])?;
     guest.stop()?;
     disk.slow_down_reads()?;
     expect(&cluster, "", "DRIVE_SLOW", &["on host n2 is slow", "test reads take"])?;
-    cluster.command("drive add --host n2 --yes").arg(status::spare_device(&cluster, "spare")?).run()?;
-    status::follow_advice(&cluster, &advice, "--wait 120")?;
+    let spare = status::spare_device(&cluster, "spare")?;
+    status::follow_advice(&cluster, &advice.replace("DEVICE", &spare), "--yes")?;
     // An idle drive would not count as slow either, so the guest must be writing.
     let guest = cluster.start_load("n1", "v", "v.log", "--depth 4")?;
     status::expect_healthy(&cluster)?;

@@ -45,8 +45,8 @@ impl MetaState {
         let histories = self.drive_histories.iter();
         for (&drive, _) in histories.filter(|(_, history)| history.lost_flushes_ms.is_some()) {
             let action = format!(
-                "it can lose data again in any power failure; replace it with a drive that has power-loss protection, \
-                 beginning with: blockctl drive drain {drive}"
+                "it can lose data again in any power failure; replace it with a drive that has power-loss protection: \
+                 blockctl drive replace {drive} DEVICE"
             );
             let check = HealthCheck::warning(
                 health_codes::DRIVE_IGNORES_FLUSHES,

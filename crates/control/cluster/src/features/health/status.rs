@@ -393,10 +393,8 @@ fn drive_checks(
             format!("Drive {whole} on host {}{}", state.node_name(drive.node), state.hardware_note(whole));
         let check = if drive.rolled_back {
             let text = format!("{name} was restored from an image or copied");
-            let action = format!(
-                "the drive is not in use; add a replacement with blockctl drive add PATH, then run \
-                 blockctl drive drain {whole} and blockctl drive remove {whole}"
-            );
+            let action =
+                format!("the drive is not in use; replace it: blockctl drive replace {whole} DEVICE");
             let check = HealthCheck::warning(health_codes::DRIVE_ROLLED_BACK, text, action);
             HealthCheck { health: Health::Err.into(), since_ms: drive.down, ..check }
         } else if drive.down.is_some() {
