@@ -220,6 +220,16 @@ impl MetaState {
         &self.frozen
     }
 
+    /// Returns the advice on how to make the absent copies reachable again.
+    pub(crate) fn bring_back_advice(&self) -> &'static str {
+        let are_hosts_up = self.nodes.values().all(|node| node.down.is_none());
+        if are_hosts_up && self.drives.values().any(|drive| drive.down.is_some()) {
+            "reconnect the drives that have failed"
+        } else {
+            "start the hosts that are down"
+        }
+    }
+
     /// Returns the cluster settings.
     pub fn settings(&self) -> &Settings {
         &self.settings

@@ -125,6 +125,14 @@ impl Core {
         wall_ms.saturating_add_signed(ahead.unwrap_or(0))
     }
 
+    /// Returns why [`Self::clock_is_trusted`] is false.
+    pub(crate) fn clock_doubt(&self) -> &'static str {
+        match self.clocks.median_ms(self.now) {
+            Some(_) => "the cluster leader's clock differs from the hosts' clocks",
+            None => "no host is reporting, so the leader cannot check its clock",
+        }
+    }
+
     /// Returns whether the wall clock may trigger scheduled actions.
     pub(crate) fn clock_is_trusted(&self, state: &MetaState) -> bool {
         match self.clocks.median_ms(self.now) {

@@ -77,7 +77,7 @@ impl Core {
     /// Describes why an attached schedule has not run although it is due, as far as the scheduler knows.
     pub(crate) fn late_reason(&self, state: &MetaState, (volume, id): RunKey) -> Option<String> {
         if action_of(state, id).needs_trusted_clock && !self.clock_is_trusted(state) {
-            return Some("the cluster leader's clock differs from the hosts' clocks".into());
+            return Some(self.clock_doubt().into());
         }
         self.scheduler.attempts.get(&(volume, id))?.reason.clone()
     }

@@ -71,7 +71,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     core.rescue_checks(state, &mut checks);
     core.absence_checks(state, &mut checks);
     stall_checks(core, state, &mut checks);
-    volume_checks(&totals, &mut checks);
+    volume_checks(state, &totals, &mut checks);
     checks.extend(unreplicated_check(totals.unreplicated));
     checks.extend(misplaced_check(state, &placements));
     checks.extend(media_check(state));
@@ -180,7 +180,8 @@ fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placemen
     totals
 }
 
-fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
+fn volume_checks(state: &MetaState, totals: &Totals, checks: &mut Vec<HealthCheck>) {
+    let bring_back = state.bring_back_advice();
     let mut add = |n: u32, health: Health, code: &str, text: String, action: &str| {
         if n > 0 {
             let code = code.to_owned();
@@ -200,15 +201,17 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
         Health::Err,
         health_codes::VOLUME_UNAVAILABLE,
         format!("{} with data that has no reachable in-sync copy", counted(totals.unavailable, "volume")),
-        "start the hosts that are down; if drives were refused after a power failure, run blockctl recovery rescue \
-         --dry-run; if they are lost for good, see blockctl recovery accept-stale",
+        &format!(
+            "{bring_back}; if drives were refused after a power failure, run blockctl recovery rescue --dry-run; if they \
+             are lost for good, see blockctl recovery accept-stale"
+        ),
     );
     add(
         totals.waiting,
         Health::Err,
         health_codes::VOLUME_BELOW_MIN,
         format!("{} with too few in-sync copies; writes are blocked", counted(totals.waiting, "volume")),
-        "start the hosts that are down, or wait for resync",
+        &format!("{bring_back}, or wait for resync"),
     );
     add(
         u32::try_from(totals.single.len()).unwrap_or(u32::MAX),
@@ -219,13 +222,12 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
             counted(totals.single.len(), "volume"),
             abbreviate(&totals.single)
         ),
-        "one more failure can lose data; start the hosts that are down, or wait for resync",
+        &format!("one more failure can lose data; {bring_back}, or wait for resync"),
     );
     let action = match (totals.left, totals.rate) {
-        (0, _) => totals.room.describe(
-            "copies will be resynced, or rebuilt after down_out".to_owned(),
-            "start the hosts that are down",
-        ),
+        (0, _) => {
+            totals.room.describe("copies will be resynced, or rebuilt after down_out".to_owned(), bring_back)
+        }
         (left, 0) => format!("resync: up to {} left", format_size(left)),
         (left, rate) => format!("resync: up to {} left, {} s", format_size(left), left.div_ceil(rate)),
     };

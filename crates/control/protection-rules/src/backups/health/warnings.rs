@@ -40,7 +40,8 @@ fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Health
         Some(volume) => format!("The {noun} of volume {volume} by plan {plan} was due at {due}"),
         None => format!("Plan {plan} has not started the {noun}s that were due at {due}"),
     };
-    HealthCheck::warning(code, text, format!("blockctl plan list {plan}; blockctl job list"))
+    let action = "check that the service blockd-backup runs on the hosts; blockctl job list shows failed and slow jobs";
+    HealthCheck::warning(code, text, action)
         .incident(incident_of(overdue.volume.unwrap_or(overdue.policy), overdue.repository))
         .since(overdue.due_ms)
 }

@@ -52,8 +52,8 @@ pub(crate) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
     let mut down = state.drives_down().into_iter();
     let may_have_copy = |drive, branch| stores(state, drive, branch) || state.has_garbage_of(drive, branch);
     if down.any(|drive| branches.iter().any(|branch| may_have_copy(drive, *branch))) {
-        lost.advice =
-            format!("start the hosts that are down, which may have a copy; otherwise {}", lost.advice);
+        let bring_back = state.bring_back_advice();
+        lost.advice = format!("{bring_back}, which may have a copy; otherwise {}", lost.advice);
     } else if !view.core.drives_keeping(state, &BTreeSet::from_iter(branches)).is_empty() {
         // Overwriting the blocks would destroy what the next read-back may repair.
         lost.advice = format!(

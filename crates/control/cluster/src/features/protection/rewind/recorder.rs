@@ -256,7 +256,7 @@ fn interruption(core: &Core, state: &MetaState, volume: VolumeId) -> Option<Stri
     let reason = if let Some(hold) = state.hold(volume) {
         return Some(format!("the volume is {}", hold.reason));
     } else if !core.clock_is_trusted(state) {
-        "the cluster leader's clock differs from the hosts' clocks"
+        core.clock_doubt()
     } else if state.is_paused() || state.has_frozen(volume) {
         // New points could neither expire nor give way.
         "the metadata was restored; see blockctl recovery review"
