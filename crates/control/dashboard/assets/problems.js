@@ -70,9 +70,10 @@ function pageFor({ code, repair }) {
  * Shows what has happened and what to do. The evidence is folded away.
  * @param {Finding} finding
  * @param {Finding[]} consequences
+ * @param {Finding[]} twins Further problems that have the same remedy.
  * @param {boolean} isWorst
  */
-function problem(finding, consequences, isWorst) {
+function problem(finding, consequences, twins, isWorst) {
   const {
     key,
     code,
@@ -108,6 +109,7 @@ function problem(finding, consequences, isWorst) {
     h(
       'div',
       h('strong', format.sentence(summary)),
+      twins.map((twin) => h('p', format.sentence(twin.summary))),
       h('p.remedy', withManualLinks(format.sentence(remedy))),
       !button && isWorthRunning && [host && h('p', `Run on ${host}:`), copyable(command)],
       h('div.controls', { key: 'remedy' }, button || pageFor(finding)),
@@ -132,16 +134,25 @@ export function problemList(findings) {
    */
   const follows = (effect, cause) => Boolean(cause.key) && effect.caused_by === cause.key;
   const causes = findings.filter((one) => !findings.some((other) => follows(one, other)));
-  return h(
-    'ul.checks',
-    causes.map((cause, index) =>
-      problem(
-        cause,
-        findings.filter((one) => follows(one, cause)),
-        index === 0,
-      ),
-    ),
-  );
+  /**
+   * The drives of a cluster fill up together, and one piece of advice covers them all.
+   * @param {Finding} finding
+   */
+  const leaderOf = (finding) =>
+    finding.repair?.kind === 'add-drive'
+      ? causes.find(({ code, remedy }) => code === finding.code && remedy === finding.remedy)
+      : finding;
+
+  /**
+   * @param {Finding} cause
+   * @param {number} index
+   */
+  const entry = (cause, index) => {
+    const group = causes.filter((one) => leaderOf(one) === cause);
+    const effects = findings.filter((one) => group.some((member) => follows(one, member)));
+    return problem(cause, effects, group.slice(1), index === 0);
+  };
+  return h('ul.checks', causes.filter((one) => leaderOf(one) === one).map(entry));
 }
 
 /**

@@ -223,6 +223,12 @@ export function facts(...entries) {
 }
 
 /**
+ * Sets the commands that a message has between backticks in the type for code.
+ * @param {string} text
+ */
+const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h('code', part) : part));
+
+/**
  * Turns the pages of the manual that a text cites into links. Content other than text is returned unchanged.
  * @param {Content} content
  */
@@ -231,7 +237,7 @@ export function withManualLinks(content) {
   return format
     .localize(content)
     .split(/\b(docs\/[\w/-]+\.md(?:#[\w-]+)?)/)
-    .map((part, index) => (index % 2 ? h('a.citation', { href: part, target: '_blank' }, part) : part));
+    .map((part, index) => (index % 2 ? h('a.citation', { href: part, target: '_blank' }, part) : withCode(part)));
 }
 
 /**

@@ -299,7 +299,6 @@ const NODE_COLUMNS = [
   { title: 'State', cell: nodeState },
   { title: 'Version', class: 'wide', cell: (node) => version(node.release) },
   { title: 'Space', cell: (node) => usage(node.used_bytes, node.capacity_bytes) },
-  { title: 'Stored chunks', class: 'number wide', cell: (node) => format.integer(node.replicas) },
   { title: 'Guest IOPS', class: 'number wide', cell: ({ io }) => measured(format.totalIops(io), format.iops) },
   {
     title: 'Throughput',
@@ -319,7 +318,7 @@ const DRIVE_COLUMNS = [
   {
     title: 'Drive',
     cell: (drive) => [
-      h('a.name', { href: path`#/drives/${drive.id}`, title: driveName(drive) }, driveName(drive)),
+      h('a.name.clipped', { href: path`#/drives/${drive.id}`, title: driveName(drive) }, driveName(drive)),
       h('small.mono', drive.id),
       h('small.clipped', { title: format.hardware(drive) }, format.hardware(drive)),
     ],

@@ -108,7 +108,7 @@ export function open({ reload }) {
 function protection(summary) {
   if (!summary) return null;
   const lines = [summary.text, ...summary.details].map(format.sentence);
-  return h('p', h('a', { href: '#/guests' }, lines[0]), ' ', lines.slice(1).join(' '));
+  return [h('p', h('a', { href: '#/guests' }, lines[0])), lines.slice(1).map((line) => h('p', line))];
 }
 
 /** @param {Cluster} cluster */
@@ -145,7 +145,7 @@ function health({ impact, cluster }) {
   const { resync_left_bytes: left, resync_rate: rate } = cluster;
   const redundancy = cluster.survives_one_node
     ? 'All data stays available if any one host fails.'
-    : 'The loss of a host could make data or metadata unavailable.';
+    : `The loss of ${cluster.nodes_up < cluster.nodes ? 'another' : 'a'} host could make data or metadata unavailable.`;
   const resync =
     left > 0 && ` Resync: ${format.bytes(left)} left${rate ? `, about ${format.duration(left / rate)}` : ''}.`;
   const outlook = [h('p', redundancy, resync), protection(cluster.protection)];

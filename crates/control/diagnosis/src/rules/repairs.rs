@@ -48,7 +48,6 @@ fn kind(finding: &Finding) -> RepairKind {
         ) => RepairKind::AddDrive,
         (
             codes::DRIVE_DOWN
-            | codes::DRIVE_ERRORS
             | codes::DRIVE_FAILING
             | codes::DRIVE_IGNORES_FLUSHES
             | codes::DRIVE_IN_MEMORY

@@ -313,7 +313,7 @@ fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthC
     }
     let action = format!(
         "check the rest of it with `blockctl drive scrub {drive}`, and replace it if the errors grow; \
-         otherwise run `blockctl drive clear {drive}`"
+         otherwise dismiss this warning with `blockctl drive clear {drive}`"
     );
     let check = HealthCheck::warning(health_codes::DRIVE_ERRORS, text, action);
     Some(HealthCheck { since_ms: Some(errors.first_ms), ..check.about(ProblemSubject::of_drive(drive)) })
