@@ -48,6 +48,18 @@ fn a_drain_names_the_deleted_volume_that_prevents_it() -> Result<()> {
     cluster.destroy()
 }
 
+#[test]
+fn a_drain_that_would_fill_the_other_host_is_refused() -> Result<()> {
+    let cluster = Host::shared()?.cluster(2).drive_size("300MiB").start()?;
+    for node in ["n1", "n2"] {
+        cluster.create_volume(node, &format!("160MiB --copies 1 --chunk-size 32MiB --near {node}"))?;
+        crate::safety::site::fill(&cluster, node, &vec![1; 160 << 20])?;
+    }
+    // The leader learns of the used space with the next heartbeat.
+    eventually(60, || cluster.refused("--dry-run host drain n1", "E2747")?.mentions(&["too little space"]))?;
+    cluster.destroy()
+}
+
 /// With only three nodes in use, a drain is refused. While the fourth, `empty`, is in service but down, a drain cannot
 /// make progress, so it is still running when it is cancelled.
 fn refuse_and_cancel_blocked_drains(cluster: &Cluster, empty: &str) -> Result<()> {

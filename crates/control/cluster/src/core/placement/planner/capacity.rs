@@ -13,7 +13,8 @@ use crate::core::placement::planner::relocate::{Placers, Relocation};
 use crate::core::placement::planner::{ChunkAssessment, DriveConditions};
 use crate::core::placement::pools::rules::Placements;
 use crate::state::MetaState;
-use proto::{BranchId, DriveId};
+use proto::{BranchId, DriveId, Member, MemberState};
+use schema::rows::Fill;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The demand for new replicas, and the part of it that cannot be met.
@@ -41,7 +42,7 @@ impl Obstacle {
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Obstacle::NoHost => "each copy needs its own host, and no suitable host is left",
-            Obstacle::NoSpace => "the drives of the other hosts are full",
+            Obstacle::NoSpace => "the drives of the other hosts have too little space",
         }
     }
 
@@ -149,7 +150,14 @@ impl Core {
 
                 capacity.unplaceable = capacity.unplaceable.saturating_add(chunks);
                 if capacity.example.is_none() {
-                    let lacks_space = has_candidate(&mut placers_for(true));
+                    // A full drive that has begun to receive the chunk is a member, and so is no candidate.
+                    let is_stuck = |member: &Member| {
+                        let fill = state.drives().get(&member.location.drive).and_then(|row| row.fill);
+                        member.state == MemberState::Stale
+                            && fill.is_some_and(|fill| fill.level() == Fill::Full)
+                    };
+                    let lacks_space =
+                        config.members.iter().any(is_stuck) || has_candidate(&mut placers_for(true));
                     let obstacle = if lacks_space { Obstacle::NoSpace } else { Obstacle::NoHost };
                     capacity.example = Some((branch, obstacle));
                 }
@@ -171,7 +179,40 @@ impl Core {
         }
         let branches = Branches::All(&Placements::of(state));
         let conditions = self.conditions(state);
-        self.capacity_on(state, &conditions, drives, branches, &[Presence::Up, Presence::Down]).example
+        let obstacle_of = |leaving: &BTreeSet<DriveId>| {
+            if leaving.is_empty() {
+                return None;
+            }
+            let capacity =
+                self.capacity_on(state, &conditions, leaving, branches, &[Presence::Up, Presence::Down]);
+            capacity.example.or_else(|| Some((self.branch_without_room(state, leaving)?, Obstacle::NoSpace)))
+        };
+
+        // These drives may be the only destination of a drain that is running. One that is stuck already does not count.
+        let out_of_service = state.drives().iter().filter(|(_, row)| !state.is_in_service(row));
+        let mut leaving = BTreeSet::from_iter(out_of_service.map(|(drive, _)| *drive));
+        if obstacle_of(&leaving).is_some() {
+            leaving.clear();
+        }
+        leaving.extend(drives);
+        obstacle_of(&leaving)
+    }
+
+    /// Returns a branch on the `leaving` drives if their data exceeds the free space of all other drives in their pool.
+    fn branch_without_room(&self, state: &MetaState, leaving: &BTreeSet<DriveId>) -> Option<BranchId> {
+        let mut shortage: BTreeMap<&str, i128> = BTreeMap::new();
+        for (id, row) in state.drives() {
+            let (capacity, used) = self.space(state, *id);
+            let sum = shortage.entry(state.pool_of(*id)).or_default();
+            if leaving.contains(id) {
+                *sum += i128::from(used);
+            } else if state.is_in_service(row) {
+                *sum -= i128::from((capacity / 100 * state.settings().full_percent).saturating_sub(used));
+            }
+        }
+
+        let mut crowded = leaving.iter().filter(|drive| shortage[state.pool_of(**drive)] > 0);
+        crowded.find_map(|drive| state.index().uses.get(drive)?.keys().next().copied())
     }
 
     /// Assesses the loss of the given drives for all branches that they store.
