@@ -27,18 +27,16 @@ pub fn choose(guests: &[v1::GuestSummary], query: &str) -> Result<String> {
     }
 
     // A number is never a title, so that naming one VM "100" cannot redirect the commands for another.
-    let mut found = match query.parse() {
+    let found = match query.parse() {
         Ok(vmid) => Vec::from_iter(guests.iter().filter(|guest| guest.vmid() == Some(vmid))),
         Err(_) => Vec::from_iter(guests.iter().filter(|guest| guest.title == query)),
     };
     // A deleted guest keeps its name against a title, which a guest's user can choose. It does not hide a number.
-    let is_number = query.parse::<u32>().is_ok();
-    if found.iter().any(|guest| exists(guest)) && (is_number || !guests.iter().any(has_name)) {
-        found.retain(|guest| exists(guest));
-    } else if guests.iter().any(has_name) {
+    if query.parse::<u32>().is_err() && guests.iter().any(has_name) {
         return Ok(query.into());
     }
 
+    // Deleted guests count too. Otherwise the restore of one would go to an existing guest with the same number or title.
     match found[..] {
         [] => Ok(query.into()),
         [guest] => Ok(guest.name.clone()),
@@ -74,7 +72,7 @@ mod tests {
             guest("lab/vm-101", "100", v1::GuestState::Protected),
             guest("vm-102", "vm-100", v1::GuestState::Protected),
             guest("vm-103", "vm-100-disk-0", v1::GuestState::Protected),
-            guest("vm-90", "mail", v1::GuestState::Absent),
+            guest("vm-90", "old", v1::GuestState::Absent),
             guest("100", "", v1::GuestState::Absent),
             guest("vm-104", "vm-90", v1::GuestState::Protected),
         ];
@@ -93,8 +91,13 @@ mod tests {
     }
 
     #[test]
-    fn a_title_that_two_guests_have_is_refused() {
-        let guests = ["vm-100", "vm-101"].map(|name| guest(name, "mail", v1::GuestState::Protected));
-        assert_eq!(choose(&guests, "mail").unwrap_err().fix, "name one of vm-100, vm-101");
+    fn a_title_or_a_number_that_two_guests_have_is_refused_even_if_one_is_deleted() {
+        let guests = [
+            guest("vm-100", "mail", v1::GuestState::Absent),
+            guest("lab/vm-100", "mail", v1::GuestState::Protected),
+        ];
+        for query in ["mail", "100"] {
+            assert_eq!(choose(&guests, query).unwrap_err().fix, "name one of vm-100, lab/vm-100");
+        }
     }
 }
