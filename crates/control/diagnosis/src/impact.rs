@@ -95,7 +95,7 @@ pub(crate) fn impact(findings: &[Finding], guest_count: Option<usize>) -> Impact
     let mut named = BTreeSet::new();
     let mut are_all_named = true;
     for harm in HARMS {
-        // The guests of a dead host have ended with it, and Proxmox VE may have started them elsewhere.
+        // The guests of a dead host have ended with it, and wait for no disk.
         let is_harmful = |one: &&Finding| !ABSENT_HOST.contains(&one.code.as_str()) || one.strands_guests;
         let causes = Vec::from_iter(with(harm.codes).filter(is_harmful));
         let is_complete = causes.iter().all(|one| (1..HealthCheck::GUESTS_MAX).contains(&one.guests().len()));
@@ -118,13 +118,28 @@ pub(crate) fn impact(findings: &[Finding], guest_count: Option<usize>) -> Impact
         sentences.push("Guests with encrypted disks cannot start.".into());
     }
 
-    // The reassurance comes only if every guest that is affected has been named.
-    let is_guest_affected = !sentences.is_empty();
+    // Proxmox VE may start the guests of a dead host elsewhere, so their loss is serious only if no guest is left.
+    let is_harmed = !sentences.is_empty();
+    let mut ended = Vec::from_iter(with(ABSENT_HOST).flat_map(|one| one.guests()).cloned());
+    ended.retain(|guest| named.insert(guest.clone()));
+
+    // The second line names only the guests of the first problem.
+    let named_below = findings
+        .first()
+        .filter(|one| ABSENT_HOST.contains(&one.code.as_str()))
+        .map_or(&[][..], Finding::guests);
+    let is_any_spared = guest_count.is_none_or(|count| named.len() < count);
+    if ended.iter().any(|guest| !is_any_spared || !named_below.contains(guest)) {
+        let is_one_host = with(ABSENT_HOST).filter(|one| !one.guests().is_empty()).count() == 1;
+        let hosts = if is_one_host { "a host that is" } else { "hosts that are" };
+        sentences.push(format!("{} ran on {hosts} down.", enumerate(&ended)));
+    }
+
+    // The reassurance comes only if every guest that is affected has been named, and another one exists.
     let is_certain = are_all_named && !has(UNCERTAIN);
-    let are_all_affected = is_guest_affected && guest_count.is_some_and(|count| named.len() >= count);
+    let are_all_affected = !sentences.is_empty() && !is_any_spared;
     if is_certain && !are_all_affected {
-        let has_others = is_guest_affected || with(ABSENT_HOST).any(|one| !one.guests().is_empty());
-        let guests = if has_others { "Your other guests" } else { "Your guests" };
+        let guests = if is_harmed || !ended.is_empty() { "Your other guests" } else { "Your guests" };
         let caveat = if has(&[codes::DRIVE_NEARLY_FULL]) {
             // A large write is refused before the drive counts as full.
             ", but their writes may fail for lack of space"
@@ -134,7 +149,7 @@ pub(crate) fn impact(findings: &[Finding], guest_count: Option<usize>) -> Impact
             ""
         };
         sentences.push(format!("{guests} keep running{caveat}."));
-    } else if !is_guest_affected {
+    } else if sentences.is_empty() {
         sentences.push("No effect on your guests is known.".into());
     }
 
@@ -142,7 +157,7 @@ pub(crate) fn impact(findings: &[Finding], guest_count: Option<usize>) -> Impact
     if is_point_damaged {
         sentences.push("A snapshot or a backup is damaged.".into());
     }
-    Impact { text: sentences.join(" "), is_serious: is_guest_affected || is_point_damaged }
+    Impact { text: sentences.join(" "), is_serious: is_harmed || are_all_affected || is_point_damaged }
 }
 
 /// Joins names as in `a, b and c`. Of a long list, only the first few are named.
@@ -178,6 +193,10 @@ mod tests {
         for (problems, text) in [
             ("DRIVE_DOWN VOLUME_DEGRADED BACKUP_FAILED=a", "Your guests keep running."),
             ("HOST_DOWN=a VOLUME_DEGRADED", "Your other guests keep running."),
+            (
+                "HOST_DOWN=a HOST_DOWN=b",
+                "a and b ran on hosts that are down. Your other guests keep running.",
+            ),
             ("DRIVE_NEARLY_FULL", "Your guests keep running, but their writes may fail for lack of space."),
             ("DRIVE_SLOW", "Your guests keep running, but their disks may be slow."),
             ("HOST_UNREPORTED", "No effect on your guests is known."),
@@ -198,12 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_reassures_if_an_affected_guest_is_unknown_or_none_is_spared() {
+    fn nothing_reassures_if_an_affected_guest_is_unknown_or_none_is_any_spared() {
         for problems in [
             "KEY_MISSING",
             "VOLUME_FROZEN=a KEY_MISSING",
             "DRIVE_FULL=a HOST_UNREPORTED",
             "DRIVE_FULL=a,b,c,d,e,f",
+            "HOST_DOWN=a,b,c HOST_DOWN=d,e,f",
             "METADATA_NO_QUORUM",
         ] {
             let (text, is_serious) = impact_of(problems);
