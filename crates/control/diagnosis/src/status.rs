@@ -81,7 +81,11 @@ pub fn status(evidence: Evidence, earlier: &[NodeExamination]) -> ClusterStatus 
 pub fn project_status(status: ClusterStatus) -> ClusterStatus {
     let mut findings = Vec::from_iter(status.checks.iter().map(rules::convert));
     rules::arrange(&Evidence::default(), &mut findings);
+    // Most problems are hidden from a member, so no guest counts as known to be unaffected.
+    let is_guest_harmed = findings.iter().any(|finding| finding.code != health_codes::SNAPSHOT_DAMAGED);
+    let impact = is_guest_harmed.then(|| crate::impact::impact(&findings, Some(0)));
     ClusterStatus {
+        impact,
         checks: findings.iter().map(short_form).collect(),
         problems: findings.into_iter().map(|finding| finding.message).collect(),
         ..status

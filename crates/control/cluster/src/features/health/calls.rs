@@ -5,7 +5,8 @@ use super::status::cluster_view;
 use crate::core::calls::call::{Call, Result};
 use crate::registry::{Registry, View};
 use crate::state::MetaState;
-use errors::health_codes::{SNAPSHOT_DAMAGED, VOLUME_DAMAGED};
+use crate::stored::Volume;
+use errors::health_codes::{SNAPSHOT_DAMAGED, VOLUME_BELOW_MIN, VOLUME_DAMAGED, VOLUME_UNAVAILABLE};
 use schema::{rpc, v1};
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
@@ -22,7 +23,7 @@ fn status(view: &View, call: &Call, _: v1::StatusRequest) -> Result<v1::ClusterS
     Ok(status)
 }
 
-/// Counts only the caller's volumes, and keeps only the checks about their lost data. The texts of the other checks
+/// Counts only the caller's volumes, and reports only their outages and their lost data. The texts of the other checks
 /// name hosts and the volumes of all projects.
 fn limit_to_project(state: &MetaState, call: &Call, status: &mut v1::ClusterStatus) {
     status.checks.retain(|check| {
@@ -36,9 +37,31 @@ fn limit_to_project(state: &MetaState, call: &Call, status: &mut v1::ClusterStat
     for volume in state.volumes().values().filter(|volume| call.contains(&volume.name)) {
         let is_unhealthy =
             state.survey_with_ancestors(volume.branch).degraded > 0 || state.is_damaged(volume.branch);
+        status.checks.extend(outage_check(state, volume));
         let size = state.branches()[&volume.branch].geometry.size;
         status.volumes += 1;
         status.volumes_unhealthy += u32::from(is_unhealthy);
         status.provisioned = status.provisioned.saturating_add(size);
     }
+}
+
+/// Returns the error about a volume that its guest cannot use, without the cause.
+fn outage_check(state: &MetaState, volume: &Volume) -> Option<v1::HealthCheck> {
+    let (code, text) =
+        if state.is_frozen(volume.branch) || state.survey_with_ancestors(volume.branch).unavailable > 0 {
+            (VOLUME_UNAVAILABLE, "is unavailable")
+        } else if state.survey(volume.branch).below_min > 0 {
+            (VOLUME_BELOW_MIN, "accepts no writes")
+        } else {
+            return None;
+        };
+    let check = v1::HealthCheck::warning(
+        code,
+        format!("Volume {} {text}", volume.name),
+        "tell the cluster's administrator",
+    );
+    Some(v1::HealthCheck {
+        health: v1::Health::Err.into(),
+        ..check.about(v1::ProblemSubject::of_volume(&volume.name))
+    })
 }
