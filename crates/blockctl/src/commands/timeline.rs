@@ -28,8 +28,17 @@ impl Timeline {
         let mut timeline =
             control.call(v1::ShowTimelineRequest { name: name.clone() }, Rpc::show_timeline).await?;
         let json = json::of(&timeline);
-        timeline.points.retain(|point| self.all || !point.is_internal);
-        Ok(Output::new("timeline.points/1", json, points_text(&name, &timeline)))
+
+        // A backup's snapshot may be the only way back, for example when the repository is gone.
+        let total = timeline.points.len();
+        let has_others = timeline.points.iter().any(|point| !point.is_internal && point.problem.is_empty());
+        timeline.points.retain(|point| self.all || !has_others || !point.is_internal);
+        let hidden = total - timeline.points.len();
+        let hint = text_if(
+            hidden > 0,
+            format!("\n--all adds {} that blockd took for itself", count(hidden, "snapshot")),
+        );
+        Ok(Output::new("timeline.points/1", json, points_text(&name, &timeline) + &hint))
     }
 }
 

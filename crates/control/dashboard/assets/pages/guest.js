@@ -116,7 +116,11 @@ export function open({ name, reload }) {
   }
 
   function timelineCard() {
-    const points = timeline.points.filter((point) => (filter ? point.kind === filter : !point.is_internal));
+    // A backup's snapshot may be the only way back, for example when the repository is gone.
+    const hasOthers = timeline.points.some((point) => !point.is_internal && !point.problem);
+    const points = timeline.points.filter((point) =>
+      filter ? point.kind === filter : !(hasOthers && point.is_internal),
+    );
     return card(
       'Timeline',
       segments('Kind of point', FILTERS, filter, choose),
