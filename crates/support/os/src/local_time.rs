@@ -68,8 +68,7 @@ fn convert(text: &str, offset_at: impl Fn(NaiveDateTime) -> FixedOffset) -> Stri
 }
 
 /// Parses a time with an offset from UTC, as this module writes it, and returns milliseconds since the Unix epoch.
-#[must_use]
-pub fn parse_with_offset(text: &str) -> Option<u64> {
+fn parse_with_offset(text: &str) -> Option<u64> {
     let time =
         FORMS.iter().find_map(|(form, _)| DateTime::parse_from_str(text, &format!("{form}%:z")).ok())?;
     u64::try_from(time.timestamp_millis()).ok()

@@ -38,7 +38,7 @@ impl Events {
             "TIME" => ago(event.time_ms),
             "SEVERITY" => event.severity(),
             "CALLER" => event.caller,
-            "EVENT" => event.text,
+            "EVENT" => localize(&event.text),
         });
         Ok(Output::new("events/1", json, text))
     }

@@ -1,8 +1,9 @@
 //! Reads the minute that a user gives in local time, in UTC, or as an age.
 
 use crate::values;
-use chrono::{DateTime, Datelike, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc};
-use os::local_time::parse_with_offset;
+use chrono::{
+    DateTime, Datelike, FixedOffset, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Timelike, Utc,
+};
 use proto::text::{format_minute, parse_duration};
 
 const MINUTE_MS: u64 = 60_000;
@@ -21,8 +22,12 @@ pub fn parse_point(text: &str) -> Result<String, String> {
 }
 
 fn parse_time(text: &str) -> Result<u64, String> {
-    if let Some(unix_ms) = parse_with_offset(text) {
-        return Ok(unix_ms);
+    // The offset has the form `+01:00`, and follows a time of day.
+    if let Some((time, offset)) = text.split_at_checked(text.len().saturating_sub(6))
+        && time.contains(':')
+        && let Ok(offset) = offset.parse::<FixedOffset>()
+    {
+        return parse_minute(time.trim(), &Utc::now().with_timezone(&offset));
     }
     match text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         Some(text) => parse_minute(text.trim(), &Utc::now()),
@@ -59,7 +64,8 @@ fn resolve_minute(
         let was_shown = readings(today).into_iter().any(|utc| utc <= now && to_local(utc) == today);
         if was_shown || today <= to_local(now) { today } else { today - DAY }
     } else {
-        let date = NaiveDateTime::parse_from_str(&text.replace(' ', "T"), "%Y-%m-%dT%H:%M").ok();
+        let read = |form| NaiveDateTime::parse_from_str(&text.replace(' ', "T"), form).ok();
+        let date = read("%Y-%m-%dT%H:%M").or_else(|| read("%Y-%m-%dT%H:%M:%S")?.with_second(0));
         date.filter(|date| (1970..=9999).contains(&date.year())).ok_or(EXPECTED)?
     };
     let [early, late] = readings(local);
@@ -97,6 +103,10 @@ mod tests {
             assert_eq!(parse_point(id).unwrap(), id);
         }
         assert_eq!(parse_point("2026-11-22 14:32 UTC").unwrap(), "2026-11-22T14:32Z");
+        for shown in ["2026-11-22T14:32:10Z", "2026-11-22T15:32:10+01:00", "2026-11-22T09:32-05:00"] {
+            assert_eq!(parse_point(shown).unwrap(), "2026-11-22T14:32Z");
+        }
+        assert!(parse_point("02:30+01:00").unwrap().ends_with("T01:30Z"));
         assert!(parse_point("20 minutes ago").unwrap().ends_with('Z'));
         assert!(parse_point("25:00").is_err());
     }
