@@ -13,7 +13,7 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
     #[error(
-        "there is no backup repository at {location}. Check the location, and that its file system is mounted"
+        "there is no backup repository at {location}. Check the location, and that every host mounts the same file system there"
     )]
     NoRepository { location: String },
     #[error("{location} already holds a backup repository. Open it with its key, or choose another location")]

@@ -146,7 +146,7 @@ impl Location {
             let url = url.ok_or_else(|| self.invalid("give the endpoint as https://HOST[:PORT]"))?;
             tls = url.scheme() == "https";
             if !tls && !self.allow_http {
-                return Err(self.invalid("the endpoint uses plain HTTP. Use HTTPS, or allow HTTP explicitly"));
+                return Err(self.invalid("the endpoint uses plain HTTP. Use HTTPS, or add --allow-http"));
             }
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }

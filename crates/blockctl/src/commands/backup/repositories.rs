@@ -161,7 +161,8 @@ async fn offer_to_use(context: &Context, repository: &str) -> Result<String> {
 
     let command = match &existing {
         Some(spec) => format!(
-            "blockctl plan set {} --repository {repository} --backups daily --keep-backups daily=14,weekly=8,monthly=6",
+            "blockctl plan set {} --repository {repository} --backups daily \
+             --keep-backups daily=14,weekly=8,monthly=6 --test-restore monthly",
             spec.name
         ),
         None => "blockctl plan set default --for cluster".to_owned(),

@@ -286,7 +286,10 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
     let users = users(cx.backups(), name).join(", ");
     if !users.is_empty() {
         let failure = Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} is in use"));
-        let fix = "remove it from its plans, delete its standbys, recall its cold volumes, unset its tier, and wait for its jobs";
+        let fix = format!(
+            "for each plan, run `blockctl plan set PLAN --repository {name} --backups none`. Delete any standby, recall \
+             any cold volume, unset the tier, and wait for the jobs"
+        );
         return Err(failure.cause(format!("it is needed by {users}")).fix(fix).into());
     }
     let url = cx.tables.value::<RepositoryConfig>(name).unwrap_or_default().url;
