@@ -72,7 +72,7 @@ pub fn run() -> Result<()> {
         figures
     };
     let reference = show("QEMU's NBD client", over_nbd(&machine, &cluster, "", "")?);
-    let limits = over_nbd(&machine, &cluster, ",cmd_per_lun=16", ",max_io_size=262144")?;
+    let limits = over_nbd(&machine, &cluster, ",cmd_per_lun=14", ",max_io_size=262144")?;
     let mut all = vec![show("The same with the limits for Proxmox VE", limits)];
     show("vhost-user-blk", over_vhost_user(&machine, &cluster, Throttling::On)?);
     let unthrottled = over_vhost_user(&machine, &cluster, Throttling::Off)?;

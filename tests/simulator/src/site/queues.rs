@@ -20,7 +20,7 @@ impl Frontend {
     pub(super) fn limits(self) -> (usize, u32) {
         match self {
             Frontend::Nbd => (16, 1 << 20),
-            Frontend::LimitedNbd => (16, 256 << 10),
+            Frontend::LimitedNbd => (14, 256 << 10),
             Frontend::VhostUser => (32, 1 << 20),
         }
     }

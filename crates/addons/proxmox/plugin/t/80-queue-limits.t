@@ -41,7 +41,7 @@ my $STORAGES = {
 };
 my $DISK = "$STORE:vm-860-disk-0";
 my @PLAIN = ('virtio-scsi-pci,id=virtioscsi0,addr=0x1', 'virtio-scsi-pci,id=virtioscsi1', 'scsi-hd,id=scsi0');
-my @LIMITED = ("$PLAIN[0],cmd_per_lun=16", $PLAIN[1], "$PLAIN[2],max_io_size=262144");
+my @LIMITED = ("$PLAIN[0],cmd_per_lun=14", $PLAIN[1], "$PLAIN[2],max_io_size=262144");
 
 # Returns the devices of a VM with these settings.
 my sub start($config, $options = {}, $migration = {}) {

@@ -16,9 +16,9 @@ use PVE::Storage::Custom::Blockd::Guests;
 use PVE::Storage::Custom::Blockd::Wrap qw(wrap);
 
 use constant {
-    # QEMU's NBD client has no more requests in flight than this.
-    COMMANDS => 16,
-    # Bytes. With both limits, at most 4 MiB are ahead of a commit.
+    # QEMU's NBD client has up to 16 requests in flight. With that many, a commit waited for 8.5 MiB.
+    COMMANDS => 14,
+    # Bytes. With both limits, at most 3.5 MiB are in flight.
     REQUEST_BYTES => 256 << 10,
     # The feature level that shows that every host has a plugin which knows the mark.
     LEVEL => 15,
