@@ -5,6 +5,7 @@
 
 use crate::MIB;
 use crate::backups::kit::with_passphrase;
+use crate::operations::certificates::as_user;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Run, eventually, qemu};
 
@@ -79,6 +80,39 @@ fn bad_news_begins_with_the_guests() -> Result<()> {
     cluster.kill("n1")?;
     expect_start("web cannot use its disks.\nHost n1 is down; web ran there", true)?;
     drop(guest);
+    cluster.destroy()
+}
+
+#[test]
+fn a_projects_member_learns_of_its_own_guests_only() -> Result<()> {
+    let cluster = Host::shared()?.cluster(2).start()?;
+    cluster.ctl("project create lab")?;
+    cluster.ctl("user create eve --role viewer --project lab --output eve")?;
+    for volume in ["lab/db", "secret"] {
+        cluster.create_volume(volume, "1MiB --copies 1 --near n2")?;
+    }
+
+    cluster.kill("n2")?;
+    eventually(TIMEOUT_SECS, || {
+        let text = as_user(&cluster, "eve", "status").run()?;
+        ensure!(text.starts_with("lab/db cannot use its disks.\n") && !text.contains("secret"), "{text}");
+        Ok(())
+    })?;
+    cluster.destroy()
+}
+
+#[test]
+fn the_timeline_hides_the_snapshot_of_a_backup_unless_nothing_else_is_left() -> Result<()> {
+    let cluster = crate::safety::site::start(1)?;
+    cluster.create_volume("web", "1MiB")?;
+    cluster.ctl(&format!("repository add nas {}", cluster.path("nas").display()))?;
+    cluster.ctl("backup create web --repository nas")?;
+    let lists_snapshot = |command| Ok::<_, anyhow::Error>(cluster.ctl(command)?.contains("\n@backup-"));
+    ensure!(!lists_snapshot("timeline web")? && lists_snapshot("timeline web --all")?);
+
+    // The first backup of the metadata may still be running.
+    eventually(TIMEOUT_SECS, || cluster.ctl("repository remove nas --yes"))?;
+    ensure!(lists_snapshot("timeline web")?);
     cluster.destroy()
 }
 
