@@ -177,11 +177,14 @@ fn compare_with_fio(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
-/// Runs `promtool check metrics` on the page of every target.
-fn check_pages(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
+/// Runs `promtool check metrics` on the page of every target, except that of the node `dead`.
+fn check_pages(cluster: &Cluster, prometheus: &Prometheus, dead: &str) -> Result<()> {
     let https = Https::new(cluster)?.with_token(Some(&prometheus.token));
-    let urls = prometheus.get("targets", &[])?.strings("activeTargets", "scrapeUrl")?;
-    assert_eq!(urls.len(), TARGETS, "{urls:?}");
+    let targets = prometheus.get("targets", &[])?;
+    let alive = targets.list("activeTargets")?.iter().filter(|target| target["labels"]["node"] != dead);
+    let urls =
+        alive.map(|target| target.string("scrapeUrl").map(String::from)).collect::<Result<Vec<_>>>()?;
+    assert_eq!(urls.len(), TARGETS - 1, "{urls:?}");
     for url in urls {
         fs::write(cluster.path("page"), https.get(&url)?.expect(200)?.body)?;
         let page = fs::File::open(cluster.path("page"))?;
@@ -214,7 +217,7 @@ fn check_dashboard_and_node_alert(cluster: &Cluster, prometheus: &Prometheus) ->
     cluster.kill("n4")?;
     eventually(TIMEOUT_SECS, || cluster.ctl("host drain n4"))?;
     prometheus.wait_for("blockd_job_progress_ratio")?;
-    check_pages(cluster, prometheus)?;
+    check_pages(cluster, prometheus, "n4")?;
     prometheus
         .wait_for("ALERTS{alertname='BlockdNodeDown', alertstate='pending', cluster='dev', node='n4'}")?;
     eventually(TIMEOUT_SECS, || {
