@@ -18,7 +18,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 /// For each node, the expiry of its certificate in Unix milliseconds, and the time of its latest refusal.
 ///
-/// Only the cluster's authority can add a key, so a stranger cannot make the map grow.
+/// Only the cluster's authority can add a key, so an attacker cannot make the map grow.
 #[derive(Debug, Default)]
 pub(super) struct ExpiredNodes(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
 
