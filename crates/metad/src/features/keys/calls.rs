@@ -32,7 +32,9 @@ pub fn register(routes: &mut Routes) {
 }
 
 fn unavailable(cause: &str) -> Status {
-    let fix = "blockctl key status; if there is no key file yet, create it with blockctl key generate";
+    // A new file would later be overwritten by the old one, together with the only key of the volumes created meanwhile.
+    let fix = "blockctl key status. If encrypted volumes exist, bring their key file back from another host or from the \
+               recovery kit, and do not create a new one. Before the first encrypted volume, run: blockctl key generate";
     refuse(ErrorCode::KEY_UNAVAILABLE, ["The wrapping key is unavailable", cause, fix])
 }
 
