@@ -87,8 +87,13 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
 pub async fn new_keys(members: &Members, count: usize) -> Result<Vec<WrappedKey>, Status> {
     check_distributed(members).await?;
     let generate = move || Vec::from_iter(std::iter::repeat_with(key_wrapping::generate).take(count));
-    let wrapped = members.keys.with(move |file| file.wrap(&generate())).await;
-    wrapped.map_err(|cause| unavailable(&cause))
+    let samples = samples(members).await;
+    let wrapped = members.keys.with(move |file| {
+        // A file that lacks a key in use will be replaced by the right one, so no new volume may depend on it.
+        file.unwrap(&samples)?;
+        file.wrap(&generate())
+    });
+    wrapped.await.map_err(|cause| unavailable(&cause))
 }
 
 async fn read_keys<T: Send + 'static>(metad: &ClusterRpc, read: fn(&MetaState) -> T) -> Result<T, Status> {
