@@ -143,6 +143,10 @@ fn work_without_keys(cluster: &Cluster, contents: &mut Contents) -> Result<()> {
     ensure_locked(cluster, "n1", "lab/v", "cannot read the key file")?;
     wait_for_check(cluster, "KEYS_UNAVAILABLE")?;
     cluster.command("key status").outcome()?.exit_code(1)?;
+
+    // The return of the old file would take the key of this volume with it.
+    cluster.ctl("key generate")?;
+    cluster.refused("volume create late --size 1MiB --encrypt", "E2800")?;
     Ok(std::fs::rename(away, key_file(cluster))?)
 }
 
