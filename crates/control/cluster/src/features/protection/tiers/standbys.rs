@@ -136,6 +136,30 @@ pub fn add_standbys(
     plan_standbys(cx, request)?.into_reply()
 }
 
+/// Refuses standbys of a read-only repository. Their updates and their promotion write to it.
+///
+/// The usual advice for a repository from a kit is to take it over. Here that would stop the backups of the very site
+/// that the standby is meant to follow.
+fn check_may_follow(cx: &BackupContext, repository: &str) -> Result<()> {
+    let Some(config) = cx.tables.find::<RepositoryConfig>(repository) else { return Ok(()) };
+    if !config.is_read_only() {
+        return Ok(());
+    }
+
+    let cause = match config.recovered_from {
+        Some(_) => "it comes from a recovery kit, which is for replacing a lost site",
+        None => "it was opened as of an earlier time",
+    };
+    let fix = format!(
+        "do not take it over. Save its key with `blockctl repository show --print-key {repository} > {repository}.key`, \
+         run `blockctl repository remove {repository}`, and add it again with `blockctl repository add {repository} {} \
+         --key-file {repository}.key`",
+        config.url
+    );
+    let message = format!("standbys cannot follow repository {repository}, because it is read-only");
+    Err(Failure::new(ErrorCode::CANNOT_BE_STANDBY, message).cause(cause).fix(fix).into())
+}
+
 fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Transaction<'a>> {
     check_names(&request.names)?;
     for pattern in &request.names {
@@ -143,6 +167,7 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
             .map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     let repository = cx.repository(request.repository.as_deref())?;
+    check_may_follow(cx, &repository)?;
     let patterns = Vec::from_iter(request.names.iter().filter(|name| is_pattern(name)).cloned());
     let names = disks_to_follow(cx, &repository, &request.names)?;
 
