@@ -226,7 +226,8 @@ impl MetaState {
         if are_hosts_up && self.drives.values().any(|drive| drive.down.is_some()) {
             "reconnect the drives that have failed"
         } else {
-            "start the hosts that are down"
+            // The leader cannot tell a host that is off from one that is cut off.
+            "start or reconnect the hosts that are down"
         }
     }
 

@@ -569,7 +569,7 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
     assert_eq!(down.subject.unwrap().node, Some(2));
     assert_eq!(
         action(&mut fleet, "VOLUME_DEGRADED"),
-        "start the hosts that are down, or add a host: each copy needs its own host, and no suitable host is left",
+        "start or reconnect the hosts that are down, or add a host: each copy needs its own host, and no suitable host is left",
         "three copies on three hosts"
     );
     assert_eq!(fleet.show("v").faults[0].action, without);

@@ -350,12 +350,16 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
                 .cause(format!("unknown; {from} and {to} can connect, but their test fails ({error})"))
                 .remedy(format!("check the logs, the load and the network of {ports}"))
         }
-        Kind::Down => {
-            finding(health_codes::LINK_DOWN, format!("The network between {hub} and {rest} is partitioned"))
-                .cause(format!("{from} cannot connect to {to} at {address} ({error})"))
-                .remedy("check the cables, switches, routes and firewalls between them")
-                .next_on(&from, format!("ping -c 3 {host}"))
-        }
+        Kind::Down => finding(
+            health_codes::LINK_DOWN,
+            format!("The network between {hub} and {rest} is partitioned"),
+        )
+        .cause(format!("{from} cannot connect to {to} at {address} ({error})"))
+        .remedy(format!(
+            "check the cables, switches and routes between them; if a ping is answered, a firewall blocks \
+                     {address}"
+        ))
+        .next_on(&from, format!("ping -c 3 {host}")),
         Kind::OneWayPackets => one_way(&format!("packets from {sources} do not reach {targets}"))
             .cause(format!("connections fail both ways, and test datagrams arrive only from {to} at {from}")),
         Kind::OneWayConnections => one_way(&format!("{sources} cannot connect to {targets}")).cause(format!(

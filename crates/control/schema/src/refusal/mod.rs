@@ -229,7 +229,7 @@ errors::refusals! {
             ),
             fix: match have {
                 0 if *full > 0 => "free space, or add a drive: blockctl drive add DEVICE".into(),
-                0 => "start the hosts that are down, or add a drive that `blockctl drive list --available` offers: \
+                0 => "start or reconnect the hosts that are down, or add a drive that `blockctl drive list --available` offers: \
                       blockctl drive add DEVICE".into(),
                 n => format!("add hosts, or ask for fewer copies: at most {n}"),
             },
@@ -419,7 +419,7 @@ errors::refusals! {
         Frozen { name: String, reason: String } => VOLUME_FROZEN {
             message: format!("Volume {name} is frozen"),
             cause: format!("metadata was restored: {reason}"),
-            fix: "start the hosts that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
+            fix: "start or reconnect the hosts that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
         }
         /// Like `HasClones`, for a volume in the trash.
         TrashedHasClones { name: String, clones: Vec<Relative> } => HAS_CLONES {

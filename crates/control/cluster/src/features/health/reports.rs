@@ -84,18 +84,18 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
         ),
         StallCause::TooFewReplicas => (
             format!("too few copies are in-sync, and those on {peers} are stale or missing"),
-            format!("start the hosts that are down, or wait for the resync; {show}"),
+            format!("start or reconnect the hosts that are down, or wait for the resync; {show}"),
         ),
         StallCause::NoSpace => {
             (format!("there is no space on the drives of {peers}"), "free space, or add drives".to_owned())
         }
         StallCause::InDoubt => (
             format!("all reachable copies may have lost writes, and those on {peers} are absent"),
-            "start the hosts that are down; blockctl status shows whether the wait ends by itself".to_owned(),
+            "start or reconnect the hosts that are down; blockctl status shows whether the wait ends by itself".to_owned(),
         ),
         StallCause::SnapshotUnavailable => (
             "no copy of the snapshot that it reads from is usable".to_owned(),
-            "start the hosts that are down; if all are up, run blockctl doctor".to_owned(),
+            "start or reconnect the hosts that are down; if all are up, run blockctl doctor".to_owned(),
         ),
         StallCause::Metad => ("it is waiting for a decision of the cluster".to_owned(), show),
         StallCause::Unknown => ("the cause is unknown".to_owned(), format!("see the log of blockd on {own}")),

@@ -523,6 +523,8 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     if !unknown.is_empty() {
         let text =
             format!("{} found on the drives but missing from the metadata", counted(unknown.len(), "volume"));
-        add(Health::Warn, health_codes::VOLUME_FOUND, text, "see blockctl drive list --orphans".to_owned());
+        let action =
+            "list them with blockctl drive list --orphans, and keep each with blockctl recovery adopt ID";
+        add(Health::Warn, health_codes::VOLUME_FOUND, text, action.to_owned());
     }
 }

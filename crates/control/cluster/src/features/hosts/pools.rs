@@ -105,7 +105,11 @@ pub(crate) fn media_check(state: &MetaState) -> Option<HealthCheck> {
     Some(HealthCheck {
         health: Health::Warn.into(),
         code: health_codes::VOLUME_ON_SLOW_MEDIA.into(),
-        action: format!("run blockctl volume move {} --pool POOL, or choose another class", names.first()?),
+        action: format!(
+            "run blockctl volume move {} --pool POOL, or choose another class; if the drives are not hard disks, \
+             run blockctl drive set DRIVE --media ssd",
+            names.first()?
+        ),
         text: format!(
             "{} for fast media in a pool with hard disks: {}",
             counted(names.len(), "volume"),

@@ -148,7 +148,7 @@ fn fault_views(
                 view.core.rescue_advice(state, *drive).unwrap_or_else(|| "replace the drive".to_owned())
             }
             (_, Some(_)) => format!("start {}", state.node_name(node)),
-            (_, None) => "start the hosts that are down".to_owned(),
+            (_, None) => "start or reconnect the hosts that are down".to_owned(),
         };
         let reason = match (fault, down) {
             (Fault::Missing, _) => "too few copies",

@@ -11,7 +11,8 @@ use errors::health_codes;
 use proto::text::{abbreviate, count, format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
 use schema::rows::{
-    Catalog, ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
+    BackupPolicy, Catalog, ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, PolicyStatus,
+    RepositoryStatus, Standby,
 };
 use schema::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
 use std::collections::BTreeMap;
@@ -165,10 +166,12 @@ impl BackupState {
         Vec::from_iter(volumes.chain(metadata).map(|(volume, repository, incident)| {
             let source = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
             let text = format!("The backup of {source} to {repository} failed: {}", incident.message);
-            let argument = volume.unwrap_or("--metadata");
-            let action = format!(
-                "remove the cause, and run blockctl backup create {argument} --repository {repository}"
-            );
+            // A backup outside the plan would end the warning without the plan's hooks, and would never expire.
+            let arguments = match volume.and_then(|volume| self.plan_that_backs_up(volume, repository)) {
+                Some(plan) => format!("--plan {plan}"),
+                None => format!("{} --repository {repository}", volume.unwrap_or("--metadata")),
+            };
+            let action = format!("remove the cause, and run blockctl backup create {arguments}");
             let subject = ProblemSubject {
                 volume: volume.map(String::from),
                 ..ProblemSubject::of_repository(repository)
@@ -178,6 +181,17 @@ impl BackupState {
                 .incident(incident_of(volume.unwrap_or("the metadata"), repository))
                 .since(incident.time_ms)
         }))
+    }
+
+    /// Returns the plan whose latest run selected `volume` for a backup to `repository`.
+    fn plan_that_backs_up(&self, volume: &str, repository: &str) -> Option<&str> {
+        let has_selected = |policy: &str| {
+            self.find::<PolicyStatus>(policy).is_some_and(|run| run.volumes.iter().any(|name| name == volume))
+        };
+        let mut policies = self.named::<BackupPolicy>();
+        let (name, _) =
+            policies.find(|(name, policy)| policy.repository == repository && has_selected(name))?;
+        Some(plan_of_policy(name))
     }
 
     /// Returns a warning for each volume with damaged backups. One bad object can damage hundreds of them.
@@ -295,7 +309,9 @@ fn overfull(usage: &TierUsage) -> Option<HealthCheck> {
         format_size(usage.bytes),
         format_size(max)
     );
-    let action = format!("move volumes to another tier, or raise the limit with blockctl tier set {tier}");
+    let action = format!(
+        "move volumes to another tier, or raise the limit with blockctl tier set {tier} --max-size SIZE"
+    );
     Some(HealthCheck {
         instance: Some(tier.to_string()),
         ..HealthCheck::warning(health_codes::TIER_FULL, text, action)

@@ -66,7 +66,7 @@ impl Core {
                 format!("New copies need {need} running hosts with a usable drive; available: {have}");
             let failure = Failure::new(ErrorCode::TOO_FEW_NODES, message)
                 .cause("the volume could not be written with fewer in-sync copies")
-                .fix("start the hosts that are down; see blockctl host list");
+                .fix("start or reconnect the hosts that are down; see blockctl host list");
             return Err(failure.into());
         }
         Ok(plan)

@@ -242,7 +242,7 @@ impl Core {
                 count(blocked.len(), "volume"),
                 names(&blocked)
             );
-            let action = "start the hosts that are down, and run: blockctl recovery rescue --dry-run; if a part has no copy \
+            let action = "start or reconnect the hosts that are down, and run: blockctl recovery rescue --dry-run; if a part has no copy \
                           left, salvage the volume and delete it";
             let check = HealthCheck::warning(health_codes::RESCUE_UNFINISHED, text, action);
             checks.push(HealthCheck { health: Health::Err.into(), ..check });
