@@ -47,7 +47,7 @@ impl Verify {
             result = self.verify(&control, false, start).await?;
             repaired.retain(|old| result.faulty.iter().all(|still| still.drive != old.drive));
         }
-        Ok(format_result(&self.volume, &result, &repaired, start.elapsed()))
+        Ok(format_result(&self.volume, &result, self.repair.then_some(&repaired), start.elapsed()))
     }
 
     /// Verifies the volume. If the session ends early, usually because its guest disconnected, starts again
@@ -138,7 +138,7 @@ impl Verify {
 }
 
 fn describe(faulty: &v1::FaultyDrive) -> String {
-    let kinds = [(faulty.differing_extents, "outdated extent"), (faulty.corrupt_extents, "corrupt extent")];
+    let kinds = [(faulty.differing_extents, "differing extent"), (faulty.corrupt_extents, "corrupt extent")];
     let faults: Vec<String> = kinds.iter().filter(|(n, _)| *n > 0).map(|(n, kind)| count(n, kind)).collect();
     let drive = drive_id(faulty.drive);
     let node = &faulty.node_name;
@@ -146,12 +146,21 @@ fn describe(faulty: &v1::FaultyDrive) -> String {
     format!("drive {drive} on {node}: {}, first at byte {offset}", faults.join(" and "))
 }
 
+/// `repaired` is `None` unless a repair was tried.
 fn format_result(
     name: &str,
     state: &v1::Verification,
-    repaired: &[v1::FaultyDrive],
+    repaired: Option<&[v1::FaultyDrive]>,
     elapsed: Duration,
 ) -> Output {
+    let advice = match repaired {
+        None => format!("To repair it, run: blockctl volume verify {name} --repair"),
+        Some(_) => format!(
+            "Nothing shows which of these copies is right, so they were not overwritten. Restore a point from \
+             `blockctl timeline {name}`, or let the guest write that data again"
+        ),
+    };
+    let repaired = repaired.unwrap_or_default();
     let seconds = elapsed.as_secs_f64();
     let checked = format_size(state.checked_bytes);
     let clean = state.faulty.is_empty() && state.error.is_empty();
@@ -164,7 +173,7 @@ fn format_result(
         lines.extend(state.faulty.iter().map(|faulty| format!("  {}", describe(faulty))));
     }
     if state.faulty.iter().any(|faulty| faulty.differing_extents > 0) {
-        lines.push(format!("To repair it, run: blockctl volume verify {name} --repair"));
+        lines.push(advice);
     }
     if !state.error.is_empty() {
         lines.push(format!("Verification of volume {name} stopped after {checked}: {}", state.error));
@@ -190,7 +199,7 @@ mod tests {
         let exit_code = |faulty, error: &str| {
             let state =
                 v1::Verification { finished: true, faulty, error: error.into(), ..Default::default() };
-            format_result("v", &state, &[], Duration::from_secs(1)).exit
+            format_result("v", &state, None, Duration::from_secs(1)).exit
         };
         assert_eq!(exit_code(vec![odd_drive()], ""), exit::FAILURE);
         assert_eq!(exit_code(vec![], ""), 0);
@@ -199,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_fault_names_the_drive_and_its_node() {
-        let expected = format!("drive {} on pve2: 2 outdated extents, first at byte 65536", drive_id(7));
+        let expected = format!("drive {} on pve2: 2 differing extents, first at byte 65536", drive_id(7));
         assert_eq!(describe(&odd_drive()), expected);
     }
 }

@@ -7,6 +7,9 @@
 //! An extent (64 KiB) of a replica is faulty if it has a *bad* block, which is corrupt, or if it differs from
 //! the best replica's. The *version* of an extent is that of its newest write. With `repair`, replicas that
 //! differ are dropped from the in-sync set, and a resync overwrites them. A bad block alone drops no replica.
+//!
+//! Replicas can tie for the best. Suppose one of two has silently lost a block, and both have received a later write to
+//! the same extent. Both are then reported, and neither is dropped, because the resync could overwrite the only good one.
 
 use super::split::Piece;
 use crate::context::Context;
@@ -46,6 +49,17 @@ pub(crate) enum Verdict {
     /// Replicas that differ are being dropped. The verification must start again, which waits for that.
     Repairing,
     Done(Compared),
+}
+
+/// What is wrong with one extent of one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    /// It has bad blocks, of which this is the first.
+    BadBlock(u32),
+    /// It differs from a better replica.
+    Outdated,
+    /// It differs from a replica that is as good.
+    Tied,
 }
 
 /// The comparison of one piece of a request.
@@ -112,7 +126,7 @@ impl Verification {
         Verdict::Done(Compared { findings, empty_until: empty_until(cx.geometry, piece, &responses) })
     }
 
-    /// Adds the piece's faults to the findings. Returns the replicas that differ, each with its number of
+    /// Adds the piece's faults to the findings. Returns the replicas that are outdated, each with its number of
     /// such extents.
     fn record_faults(
         &mut self,
@@ -123,12 +137,14 @@ impl Verification {
     ) -> BTreeMap<Slot, u32> {
         let mut losses: BTreeMap<Slot, u32> = BTreeMap::new();
         for extent in extents_of(piece) {
-            for (slot, bad_block) in faults_in(responses, extent) {
-                let offset = geometry.offset(piece.chunk, bad_block.unwrap_or(extent * BLOCKS_PER_EXTENT));
-                let drive = members[slot].location.drive;
-                let corrupt = bad_block.is_some();
-                self.findings.insert(Finding { offset, drive, corrupt });
-                if !corrupt {
+            for (slot, fault) in faults_in(responses, extent) {
+                let (block, corrupt) = match fault {
+                    Fault::BadBlock(block) => (block, true),
+                    Fault::Outdated | Fault::Tied => (extent * BLOCKS_PER_EXTENT, false),
+                };
+                let offset = geometry.offset(piece.chunk, block);
+                self.findings.insert(Finding { offset, drive: members[slot].location.drive, corrupt });
+                if fault == Fault::Outdated {
                     *losses.entry(slot).or_default() += 1;
                 }
             }
@@ -152,29 +168,33 @@ fn extents_of(Piece { range, .. }: Piece) -> Range<u32> {
     range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT)
 }
 
-/// Returns the replicas on which an extent is faulty, each with its first bad block if it has one.
-fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
+/// Returns the replicas on which an extent is faulty.
+fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Fault)> {
     let mut faults = vec![];
     let mut intact = vec![];
     for Hashes { slot, extents, bad_blocks, .. } in responses {
         let bad_block = bad_blocks.iter().copied().filter(|block| block / BLOCKS_PER_EXTENT == extent).min();
         match extents.iter().find(|entry| entry.extent == extent) {
             Some(entry) if bad_block.is_none() => intact.push((*slot, *entry)),
-            _ => faults.push((*slot, bad_block)),
+            _ => faults.push((*slot, bad_block.map_or(Fault::Outdated, Fault::BadBlock))),
         }
     }
 
     // The highest version wins. But a discard leaves no version behind once its extent is freed, so there the
     // majority must decide.
-    let rank = |entry: &&ManifestEntry| {
+    let rank = |entry: &ManifestEntry| {
         let agreeing = || intact.iter().filter(|(_, other)| other.hash == entry.hash);
         let discarded = entry.version == Version::ZERO && agreeing().count() * 2 > intact.len();
         (discarded, entry.version, agreeing().count())
     };
-    let best = intact.iter().map(|(_, entry)| entry).max_by_key(rank).map(|entry| entry.hash);
+    let best_rank = intact.iter().map(|(_, entry)| rank(entry)).max();
+    let best = intact.iter().filter(|(_, entry)| Some(rank(entry)) == best_rank);
+    let best_hashes = BTreeSet::from_iter(best.map(|(_, entry)| entry.hash));
     for (slot, entry) in &intact {
-        if Some(entry.hash) != best {
-            faults.push((*slot, None));
+        if !best_hashes.contains(&entry.hash) {
+            faults.push((*slot, Fault::Outdated));
+        } else if best_hashes.len() > 1 {
+            faults.push((*slot, Fault::Tied));
         }
     }
     faults

@@ -396,6 +396,22 @@ fn verify_reports_the_extents_that_differ() {
 }
 
 #[test]
+fn a_repair_overwrites_no_replica_if_nothing_shows_which_is_right() {
+    let mut world = written_world(20, 1);
+    world.run_rounds(40);
+    // All three keep the version of the write, so neither a version nor a majority can decide.
+    for node in [2, 3] {
+        let payload = Some(data(node.into(), 1).payload);
+        world.drive_of(node).current.get_mut(&(0, 20)).unwrap().payload = payload;
+    }
+
+    let ticket = submit(&mut world, 0, GuestOp::Verify { offset: 0, len: 16 << 20, repair: true });
+    world.run_rounds(600);
+    assert_eq!(world.history.verified[&ticket].0, [65536; 3]);
+    assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 20)), [1, 2, 3]);
+}
+
+#[test]
 fn verify_skips_only_the_extents_that_no_replica_stores() {
     let mut world = serving_world();
     write(&mut world, 0, 0, 1);
