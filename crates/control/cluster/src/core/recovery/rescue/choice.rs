@@ -100,12 +100,23 @@ pub(crate) enum Verdict {
     Unavailable,
 }
 
-/// Decides about a chunk whose replicas have all been described.
-pub(crate) fn choose(candidates: &[Candidate]) -> Verdict {
+/// Decides about a chunk whose replicas have all been described. `differing` has the drives that `volume verify` has found
+/// to hold wrong data.
+pub(crate) fn choose(candidates: &[Candidate], differing: &[DriveId]) -> Verdict {
+    // A replica can lack an old write and still have the newest one, so its progress does not refute that finding.
+    let differs = |candidate: &Candidate| differing.contains(&candidate.member.location.drive);
+    let is_refuted = |candidate: &Candidate| {
+        let is_better = |other: &Candidate| {
+            other.member.in_sync() && other.class() == candidate.class() && !differs(other)
+        };
+        differs(candidate) && candidates.iter().any(is_better)
+    };
+
     let mut ranked = Vec::from_iter(candidates);
     ranked.sort_by_key(|candidate| {
         Reverse((
             candidate.class(),
+            !is_refuted(candidate),
             candidate.progress(),
             candidate.standing.newest,
             candidate.member.in_sync(),
@@ -190,7 +201,7 @@ mod tests {
 
     #[track_caller]
     fn chosen(candidates: &[Candidate]) -> Choice {
-        match choose(candidates) {
+        match choose(candidates, &[]) {
             Verdict::Chosen(choice) => choice,
             other => panic!("{other:?}"),
         }
@@ -201,6 +212,17 @@ mod tests {
         let choice = chosen(&[replica(1, 2, 3, 4), replica(2, 2, 9, 9), replica(3, 2, 3, 4)]);
         assert_eq!(choice.staying, [DriveId(2)]);
         assert_eq!(choice.disproved, [DriveId(1), DriveId(3)]);
+    }
+
+    #[test]
+    fn a_replica_that_a_verification_has_refuted_loses_despite_its_newest_write() {
+        let candidates = [replica(1, 2, 3, 9), replica(2, 2, 3, 4)];
+        let winner = |differing: &[DriveId]| match choose(&candidates, differing) {
+            Verdict::Chosen(choice) => choice.winner.location.drive,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(winner(&[DriveId(1)]), DriveId(2));
+        assert_eq!(winner(&[DriveId(1), DriveId(2)]), DriveId(1));
     }
 
     #[test]
@@ -221,7 +243,7 @@ mod tests {
         assert_eq!(chosen(&[replica(1, 2, 3, 9), unread.clone()]).staying, [DriveId(1)]);
 
         let damaged = with_unreadable(replica(1, 2, 3, 9), 3, 1);
-        assert_eq!(choose(&[damaged.clone(), unread.clone()]), Verdict::Try(unread.member.location));
+        assert_eq!(choose(&[damaged.clone(), unread.clone()], &[]), Verdict::Try(unread.member.location));
         assert_eq!(chosen(&[damaged, replica(2, 2, 3, 4)]).staying, [DriveId(2)]);
     }
 

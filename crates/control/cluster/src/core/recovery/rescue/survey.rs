@@ -54,6 +54,8 @@ pub(crate) struct ChunkSurvey {
     undescribed: Vec<Member>,
     /// Those that have been described, and that their drives have.
     candidates: Vec<Candidate>,
+    /// The drives that a verification of the branch has found to hold wrong data.
+    differing: Vec<DriveId>,
     /// Identifies the orders for these findings.
     index: LogIndex,
     /// The replicas that would be candidates if their drives were readable.
@@ -66,17 +68,25 @@ impl ChunkSurvey {
     fn new(
         members: Vec<(Member, Option<MountId>)>,
         absent: Vec<ReplicaLocation>,
+        differing: &[DriveId],
         index: LogIndex,
     ) -> ChunkSurvey {
         let undescribed = members.iter().map(|(member, _)| *member).collect();
-        let mut survey =
-            ChunkSurvey { members, undescribed, candidates: Vec::new(), index, absent, verdict: None };
+        let mut survey = ChunkSurvey {
+            members,
+            undescribed,
+            candidates: Vec::new(),
+            differing: differing.into(),
+            index,
+            absent,
+            verdict: None,
+        };
         survey.decide();
         survey
     }
 
     fn decide(&mut self) {
-        self.verdict = self.undescribed.is_empty().then(|| choose(&self.candidates));
+        self.verdict = self.undescribed.is_empty().then(|| choose(&self.candidates, &self.differing));
     }
 
     /// Returns whether the chunk waits for a description, or for a trial if its branch `is_read`.
@@ -404,10 +414,10 @@ impl Core {
 
             let is_valid =
                 |old: &ChunkSurvey| old.members == members && old.absent == absent && old.verdict.is_some();
-            let survey = earlier.remove(&chunk).filter(is_valid);
-            findings
-                .chunks
-                .insert(chunk, survey.unwrap_or_else(|| ChunkSurvey::new(members, absent, findings.index)));
+            let survey = earlier.remove(&chunk).filter(is_valid).unwrap_or_else(|| {
+                ChunkSurvey::new(members, absent, &state.branches()[&branch].differing, findings.index)
+            });
+            findings.chunks.insert(chunk, survey);
         }
         findings.open = findings
             .chunks
