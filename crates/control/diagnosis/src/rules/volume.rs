@@ -199,7 +199,8 @@ fn slow(evidence: &Evidence, path: &VolumePath, latency: &PathLatency) -> Option
         Stage::Drive => finding.remedy("reduce the load on that drive, or add drives").next("blockctl top"),
         _ => finding
             .remedy(
-                "more requests are in flight than the drives or links can serve; look for the busiest volume",
+                "requests wait for each other, or for a drive whose latency varies; look for the busiest volume and \
+                 the slowest drive",
             )
             .next("blockctl top"),
     })

@@ -199,6 +199,11 @@ impl Core {
             }
             let name = &state.volumes()[&row.volume].name;
             let differing = &row.differing;
+            let action = if state.is_being_rescued(*branch) {
+                format!("finish the rescue first, and then run blockctl volume verify {name} --repair")
+            } else {
+                format!("reads may return wrong data; run blockctl volume verify {name} --repair")
+            };
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err.into(),
                 code: health_codes::COPY_DIFFERS.into(),
@@ -207,7 +212,7 @@ impl Core {
                     "Volume {name}: the copy on drive {drive} of host {} differs from the others",
                     node_of(state, drive)
                 ),
-                action: format!("reads may return wrong data; run blockctl volume verify {name} --repair"),
+                action: action.clone(),
                 ..Default::default()
             }));
         }

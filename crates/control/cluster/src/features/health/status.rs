@@ -225,6 +225,11 @@ fn volume_checks(state: &MetaState, totals: &Totals, checks: &mut Vec<HealthChec
         &format!("one more failure can lose data; {bring_back}, or wait for resync"),
     );
     let action = match (totals.left, totals.rate) {
+        (0, _) if state.keeps_old_copies() => {
+            let rebuild =
+                "copies are rebuilt, but not on a drive that keeps an old one; see blockctl status --details";
+            totals.room.describe(rebuild.to_owned(), bring_back)
+        }
         (0, _) => {
             totals.room.describe("copies will be resynced, or rebuilt after down_out".to_owned(), bring_back)
         }

@@ -295,7 +295,10 @@ impl BackupState {
         cold.sort_by_key(|cold| cold.since_ms);
         Vec::from_iter(cold.iter().filter(|cold| cold.state() == ColdState::Conflict).map(|cold| {
             let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
-            let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
+            let action = format!(
+                "stop its guest, and run blockctl volume move {} --recall, which keeps the new data in a snapshot",
+                cold.volume
+            );
             HealthCheck::warning(health_codes::TIER_CONFLICT, text, action).incident(&cold.volume)
         }))
     }

@@ -54,6 +54,11 @@ impl MetaState {
         self.proven_losses.iter().any(|(&(_, of), kept)| of == branch && kept.ranges.is_empty())
     }
 
+    /// Returns whether some drive keeps a replica that a rescue has set aside, or that has lost flushed writes.
+    pub(crate) fn keeps_old_copies(&self) -> bool {
+        !self.proven_losses.is_empty()
+    }
+
     /// Returns the members of a chunk that are in-sync or have been. Any other is only partly filled.
     fn members_with_data(
         &self,
@@ -193,13 +198,13 @@ impl Core {
         mounts
     }
 
-    /// Returns the advice for a drive that is down, if a rescue may be what it needs. Its host runs but has not mounted
+    /// Returns the advice for a drive that is down, if a rescue may be what it needs. Its host has not mounted
     /// it, and some chunk on it has no replica that is known to have all writes.
     ///
     /// Only the host knows why a mount has failed. The usual advice, to replace the drive, could lose the last copy.
     pub(crate) fn rescue_advice(&self, state: &MetaState, drive: DriveId) -> Option<String> {
         let node = state.drives().get(&drive)?.node;
-        if state.node_down(node) || self.liveness.drive(node, drive).is_some() {
+        if !state.node_down(node) && self.liveness.drive(node, drive).is_some() {
             return None;
         }
 
@@ -209,10 +214,14 @@ impl Core {
             let mut layouts = state.index().layouts.examples(*branch);
             layouts.any(|config| config.member(drive).is_some() && !config.in_sync().any(is_complete))
         };
-        let advice = format!(
-            "keep the drive as it is; if its mount was refused after a power failure, run: {}",
-            health_codes::RESCUE_COMMAND
-        );
+        let advice = if state.node_down(node) {
+            format!("keep the drive as it is, and start or reconnect {}", state.node_name(node))
+        } else {
+            format!(
+                "keep the drive as it is; if its mount was refused after a power failure, run: {}",
+                health_codes::RESCUE_COMMAND
+            )
+        };
         state.index().uses.get(&drive)?.keys().any(is_needed_by).then_some(advice)
     }
 
@@ -266,6 +275,8 @@ impl Core {
                 "keep them, because the chosen copies are down; start their hosts, or else see: blockctl recovery \
                  salvage --help"
                     .to_owned()
+            } else if branches.iter().any(|branch| state.is_being_rescued(*branch)) {
+                "keep them until the rescue has finished".to_owned()
             } else {
                 format!(
                     "the data from before the rescue cannot get a copy on this drive meanwhile; check the volumes \
