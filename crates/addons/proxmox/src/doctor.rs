@@ -60,8 +60,10 @@ fn check_firewall(local: &Node, cluster: &Cluster) -> Result<Option<Finding>> {
     let summary = "the firewall of Proxmox VE may drop blockd's connections";
     Ok((firewall.enabled && !missing.is_empty()).then(|| Finding {
         cause: format!("it is enabled, and lacks {missing}"),
-        remedy: "add the entries even if the cluster works, because the firewall drops only new connections"
-            .into(),
+        remedy:
+            "run `blockctl proxmox firewall` even if the cluster works, because the firewall drops only new \
+                 connections"
+                .into(),
         next_command: "blockctl proxmox firewall".into(),
         ..warning(Area::Links, health_codes::PROXMOX_FIREWALL, summary.into())
     }))
@@ -133,7 +135,9 @@ fn check_lvm(node: &Node) -> Result<Option<Finding>> {
         Some(0) => Ok(None),
         Some(LVM_SCANS) => Ok(Some(Finding {
             cause,
-            remedy: "exclude blockd's devices in global_filter".into(),
+            remedy: format!(
+                "exclude blockd's devices in global_filter, which `{LVM_FILTER} add` does on that host"
+            ),
             next_command: format!("{LVM_FILTER} add"),
             next_host: Some(node.name.clone()),
             ..warning(Area::Hosts, health_codes::PROXMOX_LVM_FILTER, summary)

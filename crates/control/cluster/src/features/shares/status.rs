@@ -132,7 +132,7 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
             let text = format!("Share {name} is not served: {reason}");
             let action = match row.failure {
                 Some(_) => format!("restore the volume, and run `blockctl share start {name}`"),
-                None => format!("blockctl share show {name}"),
+                None => "check `systemctl status blockd-share` on the storage hosts".to_owned(),
             };
             let check = HealthCheck::warning(health_codes::SHARE_UNAVAILABLE, text, action);
             checks.push(
@@ -140,7 +140,10 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
             );
         } else if let Some(problem) = problem.filter(|_| is_serving) {
             let text = format!("Share {name} works only in part: {problem}");
-            let action = format!("blockctl share show {name}");
+            let action = format!(
+                "see blockctl share show {name}; an address that cannot be used is replaced with \
+                 blockctl share set {name} --address IP"
+            );
             let check = HealthCheck::warning(health_codes::SHARE_IMPAIRED, text, action);
             checks.push(check.about(ProblemSubject::of_volume(name)));
         }
@@ -192,6 +195,7 @@ fn no_successor_check(view: &View, volume: VolumeId) -> Option<HealthCheck> {
         return None;
     }
     let text = format!("Only {} can serve shares, so they would stop with it", state.node_name(node));
-    let action = "install the package blockd-share on the other hosts, and check `blockctl share list`";
+    let action =
+        "on the other hosts, install the package blockd-share, or check `systemctl status blockd-share`";
     Some(HealthCheck::warning(health_codes::SHARE_IMPAIRED, text, action))
 }

@@ -67,7 +67,11 @@ pub(crate) fn failed_drill_checks(state: &MetaState) -> impl Iterator<Item = Hea
         let progress: ProcedureProgress = row.checkpoint();
         let name = &state.volumes().get(&progress.scratch?)?.name;
         let text = format!("Fire drill {} has found wrong data in volume {name}", row.id);
-        let action = "keep the volume as evidence until the cause is known; see blockctl job list";
+        let action = format!(
+            "find the cause with blockctl job show {} and blockctl doctor; the volume is the evidence, and \
+             deleting it ends this error",
+            row.id
+        );
         let check = HealthCheck::warning(health_codes::FIRE_DRILL_FAILED, text, action);
         Some(HealthCheck { health: Health::Err.into(), ..check.about(ProblemSubject::of_volume(name)) })
     })

@@ -518,8 +518,13 @@ pub(super) fn unprotected_disks_checks(state: &MetaState) -> Vec<HealthCheck> {
         }
         let name = display_name(state, guest);
         let text = format!("Some disks are not protected with their guest: {name} ({})", abbreviate(&slots));
-        let action =
-            "move them to the storage of the guest's other disks, or set backup=0 on them in Proxmox VE";
+        let action = if record_of(state, guest).is_some_and(|record| record.outside.len() < slots.len()) {
+            // Such a disk belongs to a guest of its own project, whatever its options are.
+            "move all disks of the guest to one storage, and then remove the unused originals"
+        } else {
+            "move them to the storage of the guest's other disks; if a data disk needs no backup, set backup=0 on it \
+             in Proxmox VE"
+        };
         checks.push(HealthCheck::warning(health_codes::GUEST_DISKS_UNPROTECTED, text, action).incident(name));
     }
     checks
