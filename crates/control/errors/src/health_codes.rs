@@ -333,7 +333,8 @@ health_codes! {
 
     /// Messages between two hosts arrive damaged although they pass TCP's checksum. blockd rejects them and connects
     /// again, so guests wait but get no wrong data. If several links are affected, the message begins with the host that
-    /// they share. Check its network card, the card's offloads, its memory and its switch port.
+    /// they share. Check its network card, the card's offloads, its memory and its switch port. The warning ends about
+    /// two minutes after the last damaged message.
     LINK_CORRUPTING "Packets between two hosts are corrupted"
 
     /// Two running hosts cannot connect to each other's data port. Check the cables, switches, routes and
@@ -430,8 +431,8 @@ health_codes! {
 
     /// Another version was installed on these hosts, but their daemons still run the previous one. The hosts restart
     /// them in turns, as soon as no volume would block. If they wait, the warning gives the reason. After a failed
-    /// restart, or in a cluster that cannot do without a host, run `blockctl cluster upgrade`. To restart a host at
-    /// once and without any check, run `systemctl try-restart metad blockd` on it.
+    /// restart, or in a cluster that cannot do without a host, run `blockctl cluster upgrade`. If the version does
+    /// not support the cluster's feature level, install one that does, because the cluster would refuse the host.
     RESTART_PENDING "An installed version waits for a restart"
 
     /// A backup could not be restored, or the restore test's command has rejected the restored volume. Assume that the backup

@@ -80,7 +80,7 @@ impl Peer {
             }
             None if *lag > LAG_MAX => {
                 let text = format!("{label} at {address} is {lag} log entries behind");
-                let action = "it is catching up automatically";
+                let action = "it is catching up automatically; if the number does not fall, check its network and system disk";
                 Some(
                     v1::HealthCheck::warning(health_codes::METADATA_SERVER_BEHIND, text, action)
                         .about(subject),

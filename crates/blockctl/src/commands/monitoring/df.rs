@@ -82,7 +82,7 @@ fn node_loss_text(capacity: &CapacitySummary) -> String {
     match capacity.free_after_node_loss.map(|free| (free >= 0, format_size(free.unsigned_abs()))) {
         Some((true, free)) => format!("{free} free after rebuilding the copies of {node}, the worst case"),
         Some((false, missing)) => {
-            format!("{missing} too little to rebuild the copies of {node}; add drives to other hosts")
+            format!("{missing} too little to rebuild the copies of {node}; add drives to the smallest hosts")
         }
         None if capacity.copies <= 1 => "the data is unavailable, because only one host has drives".into(),
         None => {

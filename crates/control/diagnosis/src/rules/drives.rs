@@ -6,7 +6,7 @@
 use crate::evidence::Evidence;
 use crate::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
-use grpc::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
+use grpc::v1::{self, CapacitySummary, Drive, DriveSample, IoRates, Pool};
 use proto::JobId;
 use proto::text::{count, drive_id, format_size};
 
@@ -226,29 +226,37 @@ fn check_capacity(evidence: &Evidence, report: &mut Report) {
             format_size(capacity.usable)
         );
         summary.extend(capacity.days_until_full.map(|days| format!("; full in {days:.0} days")));
-        let findings = forecasts(capacity).map(|finding| finding.next("blockctl df"));
+        let findings = forecasts(capacity, &evidence.sample.pools).map(|finding| finding.next("blockctl df"));
         report.findings.extend(findings);
     }
     report.areas.insert(Area::Capacity, summary);
 }
 
-fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
+fn forecasts(capacity: &CapacitySummary, pools: &[Pool]) -> impl Iterator<Item = Finding> {
     let filling = capacity.days_until_full.filter(|days| *days < FORECAST_DAYS).map(|days| {
         let free = format_size(capacity.usable_free);
-        let growth = capacity.growth_per_day() / f64::from(1 << 30);
+        let growth = capacity.growth_per_day() / f64::from(1 << 20);
         Finding::new(
             Area::Capacity,
             health_codes::CLUSTER_FILLING_UP,
             format!("The cluster will be full in {days:.1} days"),
         )
-        .cause(format!("the data grows by {growth:.1} GiB per day, and {free} are free"))
-        .remedy("add drives, or free space")
+        .cause(format!("the data grows by {growth:.0} MiB per day, and {free} are free"))
+        .remedy(format!("add drives to at least {}, or free space", count(capacity.copies, "host")))
     });
     let no_rebuild = capacity.free_after_node_loss.filter(|free| *free < 0).map(|free| {
-        let summary = format!("If host {} fails, its copies cannot all be rebuilt", capacity.critical_node);
+        // Drives that are added to another pool do not help.
+        let is_worst =
+            |pool: &&Pool| pool.capacity.as_ref().is_some_and(|own| own.free_after_node_loss == Some(free));
+        let place =
+            pools.iter().find(is_worst).map(|pool| format!(" in pool {}", pool.name)).unwrap_or_default();
+        let summary =
+            format!("If host {} fails, its copies{place} cannot all be rebuilt", capacity.critical_node);
         Finding::new(Area::Capacity, health_codes::CLUSTER_NO_REBUILD_SPACE, summary)
             .cause(format!("the other hosts lack space for {} of data", format_size(free.unsigned_abs())))
-            .remedy("add drives to the other hosts, or free space")
+            .remedy(format!(
+                "add drives to the hosts with the least capacity{place}, or free space and empty the trash"
+            ))
     });
     filling.into_iter().chain(no_rebuild)
 }

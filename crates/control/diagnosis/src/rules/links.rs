@@ -326,7 +326,7 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
         Kind::Corrupting => impairment(health_codes::LINK_CORRUPTING, "Packets are corrupted")
             .cause("unknown; the damage passes TCP's checksum, but blockd rejects the messages")
             .remedy(format!("check the network card, offloads, memory and switch port of {ports}"))
-            .next_on(&hub, "ip -s link"),
+            .next("blockctl explain LINK_CORRUPTING"),
         Kind::Lossy => {
             let percent = loss(evidence, example.from, example.to) * 100.0;
             impairment(health_codes::LINK_LOSSY, "Packet loss")

@@ -39,9 +39,9 @@ impl Restarts {
         let text =
             format!("A newly installed version of blockd waits for a restart on {}", abbreviate(&names));
         let action = match &self.obstacle {
-            Some((obstacle, _)) => format!(
-                "{obstacle}; run blockctl cluster upgrade, or see docs/guides/upgrade.md#upgrade-with-apt"
-            ),
+            Some((obstacle, _)) => {
+                format!("{obstacle}; see the remedies in docs/guides/upgrade.md#upgrade-with-apt")
+            }
             None => "the hosts restart blockd in turns; see blockctl job list".into(),
         };
         Some(HealthCheck::warning(health_codes::RESTART_PENDING, text, action))
