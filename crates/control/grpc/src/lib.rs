@@ -35,6 +35,10 @@ pub mod v1 {
 /// chunks (16 TiB in 16 MiB chunks), each with up to 6 members of about 17 bytes.
 pub const MESSAGE_MAX: usize = 256 << 20;
 
+/// The bytes that a client lets a server send ahead on one HTTP/2 connection. The window of each stream, 2 MiB, bounds the
+/// memory. With the default of 5 MiB, three downloads with slow readers would stall all other calls on their connection.
+const CONNECTION_WINDOW: u32 = 1 << 30;
+
 /// Returns how many of this many metads are voters. Four would tolerate no more failures than three.
 #[must_use]
 pub fn voters_for(metads: usize) -> usize {

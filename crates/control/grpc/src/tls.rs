@@ -88,6 +88,7 @@ pub fn observed_channel(
     observer: Option<SocketObserver>,
 ) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+        .initial_connection_window_size(crate::CONNECTION_WINDOW)
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
         .keep_alive_while_idle(true);

@@ -26,7 +26,8 @@ pub fn channel(
     path: &Path,
     configure: impl FnOnce(Endpoint) -> Endpoint,
 ) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = configure(Endpoint::from_shared(format!("unix://{}", path.display()))?);
+    let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()))?;
+    let endpoint = configure(endpoint.initial_connection_window_size(crate::CONNECTION_WINDOW));
     let Some(&opener) = OPENER.get() else { return Ok(endpoint.connect_lazy()) };
 
     let path = PathBuf::from(path);
