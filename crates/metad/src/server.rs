@@ -135,6 +135,7 @@ impl Metad {
             members: members.clone(),
             backups: backups.clone(),
             nbd_addresses: nbd_addresses.clone(),
+            files: Default::default(),
         };
         let admin = crate::rpc::routes::router(cluster.clone());
         Ok(Metad {

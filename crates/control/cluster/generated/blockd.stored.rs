@@ -6101,6 +6101,23 @@ impl ::prost::Name for RecoverStep {
         "/blockd.stored.RecoverStep".into()
     }
 }
+/// Takes hidden snapshots of volumes that no guest uses, such as those in the trash, so that their files can be read.
+/// The leader drops them like unused fork points.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadingSeal {
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
+}
+impl ::prost::Name for ReadingSeal {
+    const NAME: &'static str = "ReadingSeal";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ReadingSeal".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ReadingSeal".into()
+    }
+}
 /// How the contents of a disk get their name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

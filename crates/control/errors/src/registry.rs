@@ -531,6 +531,23 @@ error_codes! {
     /// restores the disks without it.
     CONFIGURATION_NOT_RESTORED = 2862, FAILURE, "Configuration was not restored"
 
+    /// Browsing files needs the package `blockd-files` on one storage host. If a host has it, see
+    /// `systemctl status blockd-files` there. See `docs/guides/files.md`.
+    NO_FILE_DAEMON = 2870, PRECONDITION, "No host can browse files"
+
+    /// The point has no such file. `blockctl file list GUEST POINT /` shows how its paths begin, and
+    /// `blockctl file versions GUEST PATH` searches the other points.
+    FILE_NOT_FOUND = 2871, NOT_FOUND, "File does not exist at this point"
+
+    /// The file system is damaged, is encrypted inside the guest, or is of a kind that blockd cannot open, such as ZFS.
+    /// Try another point. Otherwise make a copy with `blockctl restore GUEST POINT --copy`, and read the file in a guest
+    /// that understands the disk.
+    FILES_UNREADABLE = 2872, FAILURE, "Files of this point cannot be read"
+
+    /// The host that was reading the files has stopped, the cluster leader has changed, or a read of the point has
+    /// failed, for example because the point has expired. What has arrived so far is incomplete. Repeat the request.
+    FILE_TRANSFER_BROKEN = 2873, FAILURE, "Reading of files was interrupted"
+
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
     /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`.
     /// See `docs/guides/tuning.md#the-read-cache`.

@@ -1597,6 +1597,107 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ResumeCluster", request.into_request()).await
         }
+        /// Lists a folder, or describes a file. An operator of the whole cluster may not do that.
+        pub async fn list_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListFilesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FilePart>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.FileService/ListFiles",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListFiles"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the contents of a file, or a folder as a tar archive, and records that in the audit log. Over HTTP, the
+        /// response is an attachment with the bytes themselves, and a failure breaks off the connection.
+        pub async fn get_file(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetFileRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FilePart>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.FileService/GetFile",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "GetFile"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Searches the minutes, snapshots and backups for the versions of a file, newest first. The search bisects, so it
+        /// misses a change that was undone between two of the points that it reads, such as a file that came and went.
+        pub async fn list_file_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListFileVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FilePart>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.FileService/ListFileVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListFileVersions"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the exports that hold the disks of points. metad makes this call for the caller of those above.
+        pub async fn find_point_disks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindPointDisksRequest>,
+        ) -> std::result::Result<tonic::Response<super::FoundPoints>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.FileService/FindPointDisks", request.into_request()).await
+        }
+        /// Announces the caller's file daemon, and waits a few seconds for a request to it.
+        pub async fn take_file_work(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeFileWorkRequest>,
+        ) -> std::result::Result<tonic::Response<super::TakenFileWork>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.FileService/TakeFileWork", request.into_request()).await
+        }
+        /// Passes on the next part of a response. Without one for 15 seconds, the request fails.
+        pub async fn answer_file_work(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AnswerFileWorkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FileWorkAnswered>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.FileService/AnswerFileWork", request.into_request()).await
+        }
         /// Returns the health and capacity of the cluster.
         pub async fn status(
             &mut self,

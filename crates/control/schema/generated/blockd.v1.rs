@@ -13452,6 +13452,461 @@ impl ::prost::Name for CloseMappingResponse {
         "/blockd.v1.CloseMappingResponse".into()
     }
 }
+/// Request of the `ListFiles` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListFilesRequest {
+    /// As in `ShowTimelineRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `RestoreGuestRequest`.
+    #[prost(string, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+    /// An escaped path, or empty for `/`. If the guest's system is recognized, paths are its own. Its other file systems
+    /// appear in `/` as folders whose names end with a colon, such as `scsi1-part2:` or `C:`. Links are followed.
+    #[prost(string, tag = "3")]
+    pub path: ::prost::alloc::string::String,
+    /// The escaped name after which the listing begins. Entries are ordered by the bytes of their names.
+    #[prost(string, tag = "4")]
+    pub after: ::prost::alloc::string::String,
+    /// The most entries to return. 0 stands for the maximum, which is 1,000,000.
+    #[prost(uint32, tag = "5")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListFilesRequest {
+    const NAME: &'static str = "ListFilesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListFilesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListFilesRequest".into()
+    }
+}
+/// Request of the `GetFile` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetFileRequest {
+    /// As in `ShowTimelineRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `RestoreGuestRequest`.
+    #[prost(string, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+    /// As in `ListFilesRequest`.
+    #[prost(string, tag = "3")]
+    pub path: ::prost::alloc::string::String,
+}
+impl ::prost::Name for GetFileRequest {
+    const NAME: &'static str = "GetFileRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GetFileRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GetFileRequest".into()
+    }
+}
+/// Request of the `ListFileVersions` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListFileVersionsRequest {
+    /// As in `ShowTimelineRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `ListFilesRequest`.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// A point that is known to have the file, or empty. The search reads it in any case.
+    #[prost(string, tag = "3")]
+    pub seen_at: ::prost::alloc::string::String,
+    /// The point with which the search begins, or empty for the newest.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListFileVersionsRequest {
+    const NAME: &'static str = "ListFileVersionsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListFileVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListFileVersionsRequest".into()
+    }
+}
+/// A part of a response. At most one field is set. A part without any shows that the work goes on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilePart {
+    /// What the host is doing, as a sentence, while there is no result yet.
+    #[prost(string, tag = "1")]
+    pub status: ::prost::alloc::string::String,
+    /// The file or folder that the path leads to. It precedes all entries and data.
+    #[prost(message, optional, tag = "2")]
+    pub start: ::core::option::Option<FileEntry>,
+    /// The next entries of a folder.
+    #[prost(message, repeated, tag = "3")]
+    pub entries: ::prost::alloc::vec::Vec<FileEntry>,
+    /// The next bytes of a file or an archive. Those of a file add up to the size in `start`.
+    #[prost(bytes = "vec", tag = "4")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+    /// The next older version.
+    #[prost(message, optional, tag = "5")]
+    pub version: ::core::option::Option<FileVersion>,
+    /// The end of a complete response.
+    #[prost(message, optional, tag = "6")]
+    pub end: ::core::option::Option<FileEnd>,
+}
+impl ::prost::Name for FilePart {
+    const NAME: &'static str = "FilePart";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FilePart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FilePart".into()
+    }
+}
+/// An entry in a folder.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileEntry {
+    /// Its escaped name. Empty for `/`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "FileKind", tag = "2")]
+    pub kind: i32,
+    /// The size of a regular file, and otherwise 0.
+    #[prost(uint64, tag = "3")]
+    pub size_bytes: u64,
+    /// When it was last modified, by the guest's clock. Unset if that is unknown or implausible.
+    #[prost(uint64, optional, tag = "4")]
+    pub modified_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for FileEntry {
+    const NAME: &'static str = "FileEntry";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FileEntry".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FileEntry".into()
+    }
+}
+/// Consecutive points at which a file is the same.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileVersion {
+    /// The id of the newest of these points, from which the version can be downloaded.
+    #[prost(string, tag = "1")]
+    pub point: ::prost::alloc::string::String,
+    /// The kind of that point.
+    #[prost(enumeration = "PointKind", tag = "2")]
+    pub kind: i32,
+    /// When that point was captured.
+    #[prost(uint64, tag = "3")]
+    pub last_ms: u64,
+    /// When the oldest of these points was captured.
+    #[prost(uint64, tag = "4")]
+    pub first_ms: u64,
+    /// The file. Unset if it does not exist at these points, or if they cannot be read.
+    #[prost(message, optional, tag = "5")]
+    pub entry: ::core::option::Option<FileEntry>,
+    /// Why these points cannot be read.
+    #[prost(string, tag = "6")]
+    pub problem: ::prost::alloc::string::String,
+}
+impl ::prost::Name for FileVersion {
+    const NAME: &'static str = "FileVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FileVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FileVersion".into()
+    }
+}
+/// The end of a complete response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileEnd {
+    /// The id of the point that was read. Empty for versions.
+    #[prost(string, tag = "1")]
+    pub point: ::prost::alloc::string::String,
+    /// A sentence for each thing that the result may lack, such as an encrypted partition, with the way around it.
+    #[prost(string, repeated, tag = "2")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// If there are more entries or versions, the `after` or the `from` of the request that continues.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+    /// The number of points that the search for versions has read.
+    #[prost(uint32, tag = "4")]
+    pub points_read: u32,
+    /// The number of points that it has covered.
+    #[prost(uint32, tag = "5")]
+    pub points_searched: u32,
+}
+impl ::prost::Name for FileEnd {
+    const NAME: &'static str = "FileEnd";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FileEnd".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FileEnd".into()
+    }
+}
+/// Request of the `FindPointDisks` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindPointDisksRequest {
+    /// As in `ShowTimelineRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `RestoreGuestRequest`. If it is empty, all minutes, snapshots and backups are returned.
+    #[prost(string, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+}
+impl ::prost::Name for FindPointDisksRequest {
+    const NAME: &'static str = "FindPointDisksRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FindPointDisksRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FindPointDisksRequest".into()
+    }
+}
+/// Response of the `FindPointDisks` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundPoints {
+    /// The points, newest first. Empty while a disk from the trash is being sealed; the caller then asks again.
+    #[prost(message, repeated, tag = "1")]
+    pub points: ::prost::alloc::vec::Vec<PointDisks>,
+}
+impl ::prost::Name for FoundPoints {
+    const NAME: &'static str = "FoundPoints";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FoundPoints".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FoundPoints".into()
+    }
+}
+/// The disks of a point.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PointDisks {
+    /// The id of the point.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "PointKind", tag = "2")]
+    pub kind: i32,
+    /// When it was captured. For minutes with the same contents, the start of the first one.
+    #[prost(uint64, tag = "3")]
+    pub first_ms: u64,
+    /// The same, or the start of the last minute.
+    #[prost(uint64, tag = "4")]
+    pub last_ms: u64,
+    /// The disks that can hold file systems. There is at least one.
+    #[prost(message, repeated, tag = "5")]
+    pub disks: ::prost::alloc::vec::Vec<PointDisk>,
+    /// For a share, the folder of its file system that the clients see. Otherwise empty.
+    #[prost(string, tag = "6")]
+    pub folder: ::prost::alloc::string::String,
+    /// Why files may be missing or unreadable, or empty.
+    #[prost(string, tag = "7")]
+    pub problem: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PointDisks {
+    const NAME: &'static str = "PointDisks";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PointDisks".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PointDisks".into()
+    }
+}
+/// One disk of a point.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PointDisk {
+    /// The name of its export. The name never stands for other contents.
+    #[prost(string, tag = "1")]
+    pub export: ::prost::alloc::string::String,
+    /// Whether blockd-backup serves that export, instead of blockd.
+    #[prost(bool, tag = "2")]
+    pub is_backup: bool,
+    /// Its size.
+    #[prost(uint64, tag = "3")]
+    pub size_bytes: u64,
+    /// Its name in paths: its slot, or else the name of its volume without the project.
+    #[prost(string, tag = "4")]
+    pub label: ::prost::alloc::string::String,
+    /// For a container, where the disk is mounted. Otherwise empty.
+    #[prost(string, tag = "5")]
+    pub mount_point: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PointDisk {
+    const NAME: &'static str = "PointDisk";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PointDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PointDisk".into()
+    }
+}
+/// Request of the `TakeFileWork` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeFileWorkRequest {}
+impl ::prost::Name for TakeFileWorkRequest {
+    const NAME: &'static str = "TakeFileWorkRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TakeFileWorkRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TakeFileWorkRequest".into()
+    }
+}
+/// Response of the `TakeFileWork` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TakenFileWork {
+    /// The request, if one has arrived.
+    #[prost(message, optional, tag = "1")]
+    pub work: ::core::option::Option<FileWork>,
+}
+impl ::prost::Name for TakenFileWork {
+    const NAME: &'static str = "TakenFileWork";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TakenFileWork".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TakenFileWork".into()
+    }
+}
+/// A request that the leader has authorized.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FileWork {
+    /// Identifies it in the answers.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The points to read. Only a search for versions has several.
+    #[prost(message, repeated, tag = "2")]
+    pub points: ::prost::alloc::vec::Vec<PointDisks>,
+    /// What to do.
+    #[prost(oneof = "file_work::Request", tags = "3, 4, 5")]
+    pub request: ::core::option::Option<file_work::Request>,
+}
+/// Nested message and enum types in `FileWork`.
+pub mod file_work {
+    /// What to do.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Request {
+        /// List a folder.
+        #[prost(message, tag = "3")]
+        List(super::ListFilesRequest),
+        /// Send a file or an archive.
+        #[prost(message, tag = "4")]
+        Get(super::GetFileRequest),
+        /// Search for versions.
+        #[prost(message, tag = "5")]
+        Versions(super::ListFileVersionsRequest),
+    }
+}
+impl ::prost::Name for FileWork {
+    const NAME: &'static str = "FileWork";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FileWork".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FileWork".into()
+    }
+}
+/// Request of the `AnswerFileWork` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AnswerFileWorkRequest {
+    /// The id of the work.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Counts the answers to it from 0, so that a repeated one is recognized.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// The part, unless the work has failed.
+    #[prost(message, optional, tag = "3")]
+    pub part: ::core::option::Option<FilePart>,
+    /// Why the work has failed.
+    #[prost(message, optional, tag = "4")]
+    pub failure: ::core::option::Option<ErrorDetail>,
+}
+impl ::prost::Name for AnswerFileWorkRequest {
+    const NAME: &'static str = "AnswerFileWorkRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AnswerFileWorkRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AnswerFileWorkRequest".into()
+    }
+}
+/// Response of the `AnswerFileWork` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileWorkAnswered {
+    /// Whether the client has not read the earlier parts yet, so that the answer must be repeated.
+    #[prost(bool, tag = "1")]
+    pub is_deferred: bool,
+    /// Whether the client has gone, or the leader has changed. The work must then stop.
+    #[prost(bool, tag = "2")]
+    pub is_abandoned: bool,
+}
+impl ::prost::Name for FileWorkAnswered {
+    const NAME: &'static str = "FileWorkAnswered";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FileWorkAnswered".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FileWorkAnswered".into()
+    }
+}
+/// The kinds of entry in a folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FileKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A regular file.
+    File = 1,
+    /// A directory.
+    Folder = 2,
+    /// A symbolic link.
+    Link = 3,
+    /// A device, a pipe or a socket.
+    Other = 4,
+}
+impl FileKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FILE_KIND_UNSPECIFIED",
+            Self::File => "FILE_KIND_FILE",
+            Self::Folder => "FILE_KIND_FOLDER",
+            Self::Link => "FILE_KIND_LINK",
+            Self::Other => "FILE_KIND_OTHER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FILE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "FILE_KIND_FILE" => Some(Self::File),
+            "FILE_KIND_FOLDER" => Some(Self::Folder),
+            "FILE_KIND_LINK" => Some(Self::Link),
+            "FILE_KIND_OTHER" => Some(Self::Other),
+            _ => None,
+        }
+    }
+}
 /// Totals of one kind of operation over some period.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationTotals {
@@ -16663,6 +17118,7 @@ words!(GuestKind);
 words!(GuestState);
 words!(PointKind);
 words!(CoverageState);
+words!(FileKind);
 words!(Area);
 words!(Grade);
 words!(RepairKind);

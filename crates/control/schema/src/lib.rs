@@ -11,6 +11,7 @@
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
 //! | `backup_daemons.proto` | blockd-backup to metad | Reading its work, and storing its progress |
+//! | `files.proto` | Clients and blockd-files to metad | Reading single files from points, and relaying that work |
 //! | `node.proto` | blockd to metad | Registration, measurements, and `proto::control` messages as opaque bytes |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors |

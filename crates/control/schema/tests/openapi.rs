@@ -214,6 +214,13 @@ impl Components {
             operation["responses"]["204"] = json!({"description": "The call has succeeded."});
             return operation;
         }
+        if call.method.name() == "GetFile" {
+            let content =
+                json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}});
+            let description = "The bytes of the file, or a folder as a tar archive.";
+            operation["responses"]["200"] = json!({"description": description, "content": content});
+            return operation;
+        }
         let schema = self.message(&output, Side::Response);
         let content = match call.method.is_server_streaming() {
             true => json!({"text/event-stream": {"x-data": schema}}),

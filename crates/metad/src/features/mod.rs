@@ -3,6 +3,7 @@
 pub mod access;
 pub mod alerts;
 pub mod backups;
+pub mod files;
 pub mod health;
 pub mod hosts;
 pub mod keys;
@@ -18,6 +19,7 @@ pub fn register(routes: &mut Routes) {
     access::register(routes);
     alerts::register(routes);
     backups::register(routes);
+    files::register(routes);
     health::register(routes);
     hosts::register(routes);
     keys::register(routes);

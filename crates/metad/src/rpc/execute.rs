@@ -3,6 +3,7 @@
 use super::convert::{refused, request_id, unexpected};
 use super::{dry_run, internal};
 use crate::driver::{AdminResult, Driver};
+use crate::features::files;
 use crate::rpc::backup::Backups;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
@@ -12,6 +13,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use schema::calls::{self, Method};
 use schema::refusal::KeyRefusal;
+use std::sync::Arc;
 use tonic::Status;
 
 /// The parts of this metad that the routes of administrative calls use. Clones share their state.
@@ -22,6 +24,7 @@ pub struct ClusterRpc {
     pub members: Members,
     pub backups: Backups,
     pub nbd_addresses: NbdAddresses,
+    pub files: Arc<files::Relay>,
 }
 
 /// Converts the leader's answer. A dry run ends here, with a status, if it would have changed something.

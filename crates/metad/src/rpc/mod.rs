@@ -19,7 +19,7 @@ pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 pub mod routes;
-mod watch;
+pub(crate) mod watch;
 
 use tonic::Status;
 

@@ -11,7 +11,7 @@ use grpc::v1;
 use schema::rpc;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -88,6 +88,12 @@ async fn watch_job(metad: ClusterRpc, request: v1::ShowJobRequest) -> Result<Mes
     watch(metad, request, ON_CHANGE, read, until_end).await
 }
 
+/// Counts a stream against the limit of the caller's project, if it is confined to one.
+pub(crate) fn stream_permit() -> Result<Option<OwnedSemaphorePermit>, Status> {
+    let permit = gate::allowance().map(|allowance| allowance.streams.clone().try_acquire_owned());
+    permit.transpose().map_err(|_| too_many_streams())
+}
+
 fn too_many_streams() -> Status {
     let cause = format!("its users and tokens have {STREAMS_MAX} streams open");
     refuse(
@@ -110,9 +116,7 @@ where
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
     let allowance = gate::allowance();
-    let permit =
-        allowance.as_ref().map(|allowance| allowance.streams.clone().try_acquire_owned()).transpose();
-    let permit = permit.map_err(|_| too_many_streams())?;
+    let permit = stream_permit()?;
     let mut applied = metad.leadership.applied();
     // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
     let mut result: Result<T, Status> = Ok(read(metad.clone(), request).await?);

@@ -455,8 +455,8 @@ error_codes! {
     /// another backup.
     INVALID_METADATA_BACKUP = 1925, FAILURE, "Invalid backup file"
 
-    /// A backup of the metadata, an export of keys and a recovery kit never overwrite a file. Choose another path.
-    FILE_EXISTS = 1926, CONFLICT, "Backup file already exists"
+    /// A backup of the metadata, an export of keys, a recovery kit and a download never overwrite a file. Choose another path.
+    FILE_EXISTS = 1926, CONFLICT, "File already exists"
 
     /// A file could not be read or written, or another system call failed. The message names the file
     /// and the error.

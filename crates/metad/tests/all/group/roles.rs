@@ -17,6 +17,8 @@ const CLUSTER_READERS: &str = "root admin operator viewer provisioner";
 const CLUSTER_CREATORS: &str = "root admin operator provisioner";
 const ALL_ADMINS: &str = "root admin admin:lab";
 const OPERATORS: &str = "root admin operator admin:lab operator:lab";
+/// The gate admits an operator of the whole cluster, but the leader refuses it the files of guests.
+const FILE_READERS: &str = "root admin admin:lab operator:lab";
 const CREATORS: &str = "root admin operator admin:lab operator:lab provisioner provisioner:lab";
 const RECALLERS: &str = "root admin provisioner provisioner:lab";
 const VIEWERS: &str = "root admin operator viewer admin:lab operator:lab viewer:lab";
@@ -43,6 +45,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
     ("root metad", "ReadBackupState ListBackupRows CommitBackupRows SubmitWork DeleteByRule"),
     ("root metad", "ReportGuest ReadGuestRecord ReportShares"),
+    ("root metad", "FindPointDisks TakeFileWork AnswerFileWork"),
     (VIEWERS, "ListBackups ShowCoverage ListGuests"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
@@ -164,6 +167,9 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
         RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
         RestoreGuest OPERATORS RestoreGuestRequest { name: volume, point: "@s" }
+        ListFiles FILE_READERS ListFilesRequest { name: volume, point: "@s" }
+        GetFile FILE_READERS GetFileRequest { name: volume, point: "@s", path: "/f" }
+        ListFileVersions FILE_READERS ListFileVersionsRequest { name: volume, path: "/f" }
         FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }
         VerifyVolume OPERATORS VerifyVolumeRequest { name: volume, request_id: id }
         MigrateVolume OPERATORS MigrateVolumeRequest { name: volume }

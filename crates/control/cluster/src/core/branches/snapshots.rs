@@ -27,6 +27,16 @@ use std::collections::BTreeMap;
 
 type SnapshotKey = (BranchId, Generation);
 
+/// Stands in the place of the volume in the name of a view's export. No volume can have this name, so no remote user
+/// has a grant for it.
+const VIEW_VOLUME: &str = ".view";
+
+/// Reads the branch and the generation from the name of a view.
+fn parse_view(name: &str) -> Option<SnapshotKey> {
+    let mut numbers = name.split('.');
+    Some((BranchId(numbers.next()?.parse().ok()?), Generation(numbers.next()?.parse().ok()?)))
+}
+
 impl MetaState {
     /// Returns all snapshots, including hidden ones and those being sealed.
     pub fn snapshots(&self) -> &SnapshotTable {
@@ -191,39 +201,77 @@ impl MetaState {
         snapshot: &str,
         view: Option<(BranchId, Generation)>,
     ) -> MetaResponse {
+        if volume == VIEW_VOLUME {
+            let named =
+                parse_view(snapshot).filter(|key| self.name_of_view(*key).as_deref() == Some(snapshot));
+            return named
+                .map_or(MetaResponse::Refused(MetaRefusal::NoSuchSnapshot), |key| self.find_view(key));
+        }
+
         let by_name = self.find_named_snapshot(volume, snapshot);
         if !matches!(by_name, MetaResponse::Snapshot(_))
-            && let Some(row) = view.and_then(|key| self.snapshots.get(&key))
-            && let Some(owner) = self.volumes.get(&row.volume)
+            && let Some(key) = view
+            && let Some(row) = self.snapshots.get(&key)
         {
-            return self.find_named_snapshot(&owner.name, &row.name);
+            // A reader that has the view open already gives no names. Only such a reader may go on with a hidden one.
+            if volume.is_empty() {
+                return self.find_view(key);
+            }
+            if let Some(owner) = self.volumes.get(&row.volume) {
+                return self.find_named_snapshot(&owner.name, &row.name);
+            }
         }
         by_name
+    }
+
+    /// Returns the name under which a local client opens any existing snapshot: also a minute, or one in the trash.
+    /// The name has the snapshot's ID, so it never stands for other contents.
+    pub(crate) fn export_of_view(&self, key: SnapshotKey) -> String {
+        format!("{VIEW_VOLUME}@{}", self.name_of_view(key).expect("the caller looked it up"))
+    }
+
+    fn name_of_view(&self, key @ (branch, generation): SnapshotKey) -> Option<String> {
+        Some(format!("{}.{}.{:x}", branch.0, generation.0, self.snapshots.get(&key)?.id.0))
     }
 
     fn find_named_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
+        if let Some(refusal) = self.obstacle_to_readers(id) {
+            return MetaResponse::Refused(refusal);
+        }
+
+        match self.snapshot_named(id, snapshot) {
+            Some((key, row)) if !row.is_hidden() => self.find_view(key),
+            _ => MetaResponse::Refused(MetaRefusal::NoSuchSnapshot),
+        }
+    }
+
+    /// Returns why no snapshot of the volume can be opened now.
+    fn obstacle_to_readers(&self, id: VolumeId) -> Option<MetaRefusal> {
+        let Some(volume) = self.any_volume(id) else { return Some(MetaRefusal::NoSuchVolume) };
 
         // After a metadata restore, the volume's snapshots may be incomplete, or its name may belong to another volume.
-        if self.is_frozen(self.volumes[&id].branch)
+        if self.is_frozen(volume.branch)
             || self.has_unnamed_snapshots(id)
-            || self.may_be_reclaimed(volume)
+            || self.may_be_reclaimed(&volume.name)
         {
-            return MetaResponse::Refused(MetaRefusal::Frozen);
+            return Some(MetaRefusal::Frozen);
         }
-        if self.is_accepting_stale(id) {
-            return MetaResponse::Refused(MetaRefusal::NotReady);
-        }
+        self.is_accepting_stale(id).then_some(MetaRefusal::NotReady)
+    }
 
-        let Some(((branch, generation), row)) = self.snapshot_named(id, snapshot) else {
-            return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
-        };
+    /// Like [`MetaState::find_snapshot`], for an existing snapshot, which may be hidden or in the trash.
+    fn find_view(&self, key @ (branch, generation): SnapshotKey) -> MetaResponse {
+        let row = &self.snapshots[&key];
+        if let Some(refusal) = self.obstacle_to_readers(row.volume) {
+            return MetaResponse::Refused(refusal);
+        }
         if self.is_being_rescued(branch) {
             return MetaResponse::Refused(MetaRefusal::NotReady);
         }
-        if row.state() != SnapshotState::Sealed || row.is_hidden() {
+        if row.state() != SnapshotState::Sealed {
             return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
         }
 
@@ -231,7 +279,7 @@ impl MetaState {
         levels.extend(self.levels_below(branch));
         let chunk_shift = self.branches[&branch].geometry.chunk_shift;
         MetaResponse::Snapshot(Box::new(SnapshotInfo {
-            volume: id,
+            volume: row.volume,
             geometry: Geometry { size: row.size, chunk_shift },
             levels,
             keys: self.keys_to_read(branch),

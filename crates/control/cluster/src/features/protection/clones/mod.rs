@@ -16,6 +16,7 @@ pub(super) use commands::{
 };
 
 use crate::core::calls::call::{Call, Result};
+use crate::core::calls::finish;
 use crate::core::calls::ids::{ProposalKey, Token};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::Response;
@@ -25,6 +26,7 @@ use crate::core::leader::Notice;
 use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects;
+use crate::features::protection::restore;
 use crate::features::protection::rewind::find_source;
 use crate::registry::{Context, Feature, Phase, Registry};
 use crate::stored::{
@@ -36,6 +38,7 @@ use proto::{
 };
 use schema::catalog::Config;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rpc;
 use schema::v1::{SnapshotName, SnapshotPurpose};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -97,12 +100,21 @@ pub(crate) struct Leader {
     clones: CloneTracker,
 }
 
+impl Leader {
+    /// Postpones the removal of a hidden snapshot that is about to be read.
+    pub(super) fn keep_hidden_snapshot(&mut self, point: Point, now: Time) {
+        self.clones.unused.insert(point, now + UNUSED_FORK_POINT_TTL);
+    }
+}
+
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         registry.command::<ForkPoint>();
         registry.command::<ForkPointDrop>();
         registry.command::<Rollback>();
         calls::register(registry);
+        // That call takes hidden snapshots too, whose lifetime this part of the leader decides.
+        registry.change(rpc::FindPointDisks, restore::disks::find, finish::done).issues_numbers();
     }
 
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {

@@ -11,7 +11,8 @@
 //!
 //! `subject.rs` finds the volumes behind a name, `points.rs` computes their points, and `timeline.rs` shows and selects
 //! those. `start.rs` checks all privileges and starts the job. `runner.rs` decides when a step is due, and `steps.rs`
-//! applies it together with the job's checkpoint. See `docs/design/protection.md#restoring`.
+//! applies it together with the job's checkpoint. See `docs/design/protection.md#restoring`. `disks.rs` opens a point
+//! for the reading of single files.
 //!
 //! # Invariants
 //!
@@ -23,6 +24,7 @@
 //! - A volume has at most one pending restore.
 //! - Grants and shares pass only to an earlier state of the same disk, as `rights.rs` records it.
 
+pub(super) mod disks;
 pub(crate) mod lost_data;
 mod overwrite;
 mod points;
@@ -52,8 +54,8 @@ use crate::features::protection::clones;
 use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    DiskIdentity, DiskPredecessors, DiskRoute, GuardedVolume, RecoverDisk, RecoverJob, RecoverProgress,
-    RecoverStage, RecoverStart, RecoverStep, ReplacedDisk,
+    DiskIdentity, DiskPredecessors, DiskRoute, GuardedVolume, ReadingSeal, RecoverDisk, RecoverJob,
+    RecoverProgress, RecoverStage, RecoverStart, RecoverStep, ReplacedDisk,
 };
 use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
@@ -93,6 +95,7 @@ impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         registry.command::<RecoverStart>();
         registry.command::<RecoverStep>();
+        registry.command::<ReadingSeal>();
         registry.job::<RecoverJob>();
         registry.hooks(&Reactions);
         registry.read(rpc::ShowTimeline, timeline::show);

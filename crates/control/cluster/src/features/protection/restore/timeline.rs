@@ -63,7 +63,7 @@ pub(super) fn show(view: &View, call: &Call, request: v1::ShowTimelineRequest) -
     Ok(v1::GuestTimeline { guest: Some(guest), points, findings })
 }
 
-fn check_known(subject: &Subject) -> Result<()> {
+pub(super) fn check_known(subject: &Subject) -> Result<()> {
     if !subject.is_empty() {
         return Ok(());
     }
@@ -132,21 +132,40 @@ pub(super) fn select<'a>(
     subject: &'a Subject<'a>,
     request: &v1::RestoreGuestRequest,
 ) -> Result<Point<'a>> {
-    check_known(subject)?;
     let word = request.point.as_str();
     let accepts_damaged = request.skip_damaged || may_have_donors(subject);
-    let mut points = points::collect(cx, subject);
+    let points = points::collect(cx, subject);
+    let latest = points.iter().find(|point| is_latest_backup(point)).map(|point| point.shown.clone());
+    let mut point = find_among(cx.state, subject, word, points)?;
+
+    if point.is_incomplete && request.allow.iter().any(|entry| entry == points::MISSING_DISKS) {
+        point.problem = None;
+    }
+    match (accept(point, accepts_damaged), latest.filter(|_| word == "latest-backup")) {
+        (Err(problem), Some(v1::TimelinePoint { id, taken_ms, .. })) => {
+            let cause = format!("the newest intact backup is {id} from {}", format_date(taken_ms));
+            Err(problem.cause(cause).into())
+        }
+        (accepted, _) => Ok(accepted?),
+    }
+}
+
+/// Returns the point that `word` names, even if it has a problem.
+pub(super) fn find<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>, word: &str) -> Result<Point<'a>> {
+    find_among(cx.state, subject, word, points::collect(cx, subject))
+}
+
+fn find_among<'a>(
+    state: &MetaState,
+    subject: &Subject,
+    word: &str,
+    mut points: Vec<Point<'a>>,
+) -> Result<Point<'a>> {
+    check_known(subject)?;
     if word == "latest-backup"
         && let Some(index) = newer_damaged_backup(&points)
     {
-        let latest = points.iter().find(|point| is_latest_backup(point)).map(|point| point.shown.clone());
-        return match (accept(points.swap_remove(index), accepts_damaged), latest) {
-            (Err(problem), Some(v1::TimelinePoint { id, taken_ms, .. })) => {
-                let cause = format!("the newest intact backup is {id} from {}", format_date(taken_ms));
-                Err(problem.cause(cause).into())
-            }
-            (accepted, _) => Ok(accepted?),
-        };
+        return Ok(points.swap_remove(index));
     }
 
     let minute_ms = parse_date(word).ok().filter(|_| word.contains(':'));
@@ -168,7 +187,7 @@ pub(super) fn select<'a>(
     };
     let (mut named, others): (Vec<_>, Vec<_>) = points.into_iter().partition(is_named);
     if minute_ms.is_some() {
-        check_minute(cx.state, subject, word, !named.is_empty())?;
+        check_minute(state, subject, word, !named.is_empty())?;
     }
     if word == "trash" {
         named.truncate(1);
@@ -186,10 +205,6 @@ pub(super) fn select<'a>(
         return Err(failure.fix(format!("name one disk, or choose one of {}", abbreviate(&ids))).into());
     }
     let mut point = named.into_iter().next().ok_or_else(|| unknown_point(subject, word, &others))?;
-    if point.is_incomplete && request.allow.iter().any(|entry| entry == points::MISSING_DISKS) {
-        point.problem = None;
-    }
-    let mut point = accept(point, accepts_damaged)?;
     if let Some(minute_ms) = minute_ms {
         point.shown.id = format_minute(minute_ms);
     }

@@ -1,5 +1,6 @@
 //! Tests of timelines and restores. They write the rows that the backup daemons would.
 
+mod disks;
 mod guests;
 mod jobs;
 mod lost_data;
