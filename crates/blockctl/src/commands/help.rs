@@ -9,7 +9,7 @@ pub type Group = (&'static str, &'static str);
 /// The commands that `blockctl --help` lists.
 pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df job alert dashboard"),
-    ("Protect guests", "plan timeline restore repository kit"),
+    ("Protect guests", "plan timeline restore file repository"),
     ("Manage volumes", "volume snapshot backup"),
     ("Set up and maintain", "cluster host drive proxmox user"),
     ("Try it out", "demo"),
@@ -20,7 +20,7 @@ pub const FURTHER: &[Group] = &[
     ("Watch in detail", "top events"),
     ("Organize storage", "share pool class project tier lifecycle cache config apply"),
     ("Control access", "token key audit"),
-    ("Survive a disaster", "standby recovery"),
+    ("Survive a disaster", "kit standby recovery"),
     ("Test and develop", "bench load dev"),
     ("Get help", "explain completion"),
 ];

@@ -17,6 +17,7 @@ mod demo;
 mod dev;
 mod drive;
 mod explain;
+mod file;
 pub mod help;
 mod job;
 pub mod key;
@@ -105,6 +106,11 @@ pub enum Command {
     Backup(backup::Command),
     Timeline(timeline::Timeline),
     Restore(restore::Restore),
+    /// Get single files back from a minute, a snapshot, a backup or the trash.
+    ///
+    /// One storage host needs the package blockd-files.
+    #[command(subcommand, after_help = examples!("file versions 100 /etc/app.conf", "file get 100 14:32 /etc/app.conf"))]
+    File(file::Command),
     /// Add and remove the repositories that receive backups.
     #[command(subcommand, after_help = examples!("repository add nas /mnt/nas/blockd"))]
     Repository(backup::repositories::Command),
@@ -225,6 +231,7 @@ impl Command {
             Command::Backup(command) => block_on(command.run(context)),
             Command::Timeline(args) => block_on(args.run(context)),
             Command::Restore(args) => block_on(args.run(context)),
+            Command::File(command) => block_on(command.run(context)),
             Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
