@@ -163,6 +163,73 @@ export const request = (method, route, ...fields) => send(method, route, fields[
 export const get = (route, ...fields) => send('GET', route, fields[0]);
 
 /**
+ * Returns the URL of a call, for a download that the browser makes by itself.
+ * @template {Route<'GET'>} R
+ * @param {R} route
+ * @param {Fields<'GET', R>} fields
+ */
+export const addressOf = (route, fields) => `${ROOT}/api/v1${encode('GET', route, Object(fields), false).target}`;
+
+/**
+ * Yields the server-sent events of a response.
+ * @param {Response} response
+ */
+async function* eventsOf(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const events = (rest + chunk.value).split('\n\n');
+    rest = events.pop();
+    for (const event of events) {
+      // A regular expression would also end a line at U+2028, which JSON does not escape.
+      const lines = event.split('\n');
+      const data = lines.find((line) => line.startsWith('data:'))?.slice('data:'.length);
+      if (data) yield { isError: lines.some((line) => /^event: ?error$/.test(line)), data };
+    }
+  }
+}
+
+/**
+ * Makes a streaming call, and passes each message to `receive`. It rejects like `request`. Unlike an `EventSource`, it
+ * can read a refusal, and never repeats the call after a lost connection.
+ * @template {Route<'GET'>} R
+ * @template Message
+ * @param {R} route
+ * @param {Fields<'GET', R>} fields
+ * @param {AbortSignal} signal
+ * @param {(message: Message) => void} receive
+ * @returns {Promise<void>}
+ */
+export async function readStream(route, fields, signal, receive) {
+  const silence = new AbortController();
+  const watch = () => setTimeout(() => silence.abort(), READ_TIMEOUT_MS);
+  let watchdog = watch();
+  /** @type {Failure} */
+  let error;
+  try {
+    const response = await fetch(addressOf(route, fields), { signal: AbortSignal.any([signal, silence.signal]) });
+    if (response.ok) {
+      for await (const { isError, data } of eventsOf(response)) {
+        clearTimeout(watchdog);
+        watchdog = watch();
+        if (isError) error = JSON.parse(data);
+        else receive(JSON.parse(data));
+      }
+    } else {
+      error = { ...(await response.json()), status: response.status };
+    }
+  } catch {
+    error ??= { message: 'the connection to the cluster was lost', remedy: 'try again' };
+  }
+  clearTimeout(watchdog);
+
+  if (error?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain()))
+    return readStream(route, fields, signal, receive);
+  if (error?.status === 401 && state.login) notify('logout');
+  if (error) throw error;
+}
+
+/**
  * Fetches several routes at once, and merges their responses.
  * @template {Exclude<Route<'GET'>, `${string}{${string}`>[]} Routes
  * @param {Routes} routes

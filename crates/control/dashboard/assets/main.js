@@ -15,6 +15,7 @@ import * as format from './format.js';
 import * as backups from './pages/backups.js';
 import * as doctor from './pages/doctor.js';
 import * as events from './pages/events.js';
+import * as files from './pages/files.js';
 import * as guest from './pages/guest.js';
 import * as guests from './pages/guests.js';
 import * as jobs from './pages/jobs.js';
@@ -72,7 +73,7 @@ const MENU = [
   { label: 'Settings', pages: [['settings', 'Settings']] },
 ];
 /** The sections for the members of a project. The others describe the whole cluster. */
-const PROJECT_SECTIONS = ['overview', 'guests', 'plans', 'volumes', 'shares', 'backups', 'jobs', 'trash'];
+const PROJECT_SECTIONS = ['overview', 'guests', 'files', 'plans', 'volumes', 'shares', 'backups', 'jobs', 'trash'];
 /** @param {string} section */
 const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
 /** @param {(typeof MENU)[number]} entry */
@@ -85,6 +86,7 @@ const PAGES = new Map(
   Object.entries({
     guests,
     'guests/': guest,
+    'files/': files,
     plans,
     volumes,
     'volumes/': volume,
@@ -103,6 +105,11 @@ const PAGES = new Map(
     'settings/': settings,
   }),
 );
+/**
+ * The sections of the modules that have addresses outside of them.
+ * @type {Map<PageModule, string>}
+ */
+const PARENT_SECTIONS = new Map().set(nodes, 'hosts').set(files, 'guests');
 
 const root = document.getElementById('app');
 const prefersDark = matchMedia('(prefers-color-scheme: dark)');
@@ -124,7 +131,7 @@ function navigate() {
   const [, kind, name, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
   const found = kind !== 'overview' && isOffered(kind) && PAGES.get(name ? `${kind}/` : kind);
   const module = found || (ownProject() ? project : overview);
-  const section = !found ? 'overview' : module === nodes ? 'hosts' : kind;
+  const section = found ? (PARENT_SECTIONS.get(found) ?? kind) : 'overview';
   current?.page.close?.();
   // Only the slash after a project and the colon before a guest's owner need escaping.
   const decoded = name?.replace(/%2F|%3A/gi, decodeURIComponent);

@@ -52,8 +52,9 @@ function pointAt(points, ms) {
  * Returns the `load`, the `view` and the `close` of the card.
  * @param {Callback} reload
  * @param {(point: Api.TimelinePoint, minuteMs: number) => void} restore
+ * @param {(point: Api.TimelinePoint, minuteMs: number) => Content} filesButton
  */
-export function momentFinder(reload, restore) {
+export function momentFinder(reload, restore, filesButton) {
   let minutes = PERIODS[1][0];
   /** The local time in the field, as in `2026-11-22T14:32`. */
   let typed = '';
@@ -105,7 +106,12 @@ export function momentFinder(reload, restore) {
       'Find the moment',
       periods,
       chart.view(shown),
-      h('footer.moment', h('label', `Last good time (${format.zone()})`, input), outcome),
+      h(
+        'footer.moment',
+        h('label', `Last good time (${format.zone()})`, input),
+        outcome,
+        found && filesButton(found.point, found.stateMs),
+      ),
     );
   }
 

@@ -24,6 +24,7 @@ const ICONS = {
   settings: 'M4 7h16M4 12h16M4 17h16M9 5v4M16 10v4M8 15v4',
   manual: 'M12 7C10 5 6 5 3 5v13c3 0 7 0 9 2 2-2 6-2 9-2V5c-3 0-7 0-9 2v13',
   snapshot: 'M3 8h4l2-3h6l2 3h4v11H3zM15 13a3 3 0 1 1-6 0 3 3 0 0 1 6 0',
+  file: 'M6 3h8l4 4v14H6zM14 3v4h4',
   ok: 'M5 12.5l4.5 4.5L19 7.5',
   warn: 'M12 4L2.5 20h19zM12 10v4.5M12 17.2v.1',
   error: 'M8.5 3h7L21 8.5v7L15.5 21h-7L3 15.5v-7zM12 7.5V13M12 16.4v.1',

@@ -29,6 +29,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/backups.js",
     "pages/doctor.js",
     "pages/events.js",
+    "pages/files.js",
     "pages/guest.js",
     "pages/guests.js",
     "pages/jobs.js",

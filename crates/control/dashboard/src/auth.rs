@@ -136,7 +136,7 @@ fn unauthenticated(cause: &str) -> Error {
         .remedy("log in, or send a token from `blockctl token create` as `Authorization: Bearer TOKEN`")
 }
 
-fn session_ended() -> Error {
+pub fn session_ended() -> Error {
     unauthenticated("the session has ended")
 }
 

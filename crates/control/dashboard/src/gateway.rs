@@ -12,9 +12,10 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use client::control::{DEFAULT_TIMEOUT, dry_run_id, request_id};
 use grpc::tokens::{ADDRESS_HEADER, CALLER_HEADER, LOGIN_PREFIX, STALE_HEADER};
-use schema::calls::{Call, Route};
+use schema::calls::{Call, Method, Route};
 use schema::json::{self, Object};
 use schema::reflect::{DynamicMessage, json_fields};
+use schema::rpc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::metadata::MetadataValue;
@@ -147,6 +148,9 @@ async fn respond(
         let Some(mut messages) = control.call_dynamic(call, request).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };
+        if call.method.name() == rpc::GetFile::NAME {
+            return v1::download::respond(app.clone(), caller, messages).await;
+        }
         if call.method.is_server_streaming() {
             return v1::stream::relay(app.clone(), caller, messages);
         }

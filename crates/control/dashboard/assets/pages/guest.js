@@ -6,7 +6,7 @@ import * as format from '../format.js';
 import { momentFinder } from '../moment.js';
 import { backUpGuest, snapshotGuest, unprotectedNotice } from '../tasks/guests.js';
 import { protectGuests, targetText } from '../tasks/plans.js';
-import { pointName, pointTime, restoreGuest } from '../tasks/restore.js';
+import { isRange, minuteId, pointName, pointTime, restoreGuest } from '../tasks/restore.js';
 import {
   action,
   actionColumn,
@@ -24,6 +24,7 @@ import {
   time,
   volumeLink,
 } from '../widgets.js';
+import { mayReadFiles, showFiles } from './files.js';
 
 const SHOWN_AT_FIRST = 20;
 /** @type {[string, string][]} */
@@ -93,7 +94,22 @@ export function open({ name, reload }) {
   let timeline;
   let filter = '';
   let limit = SHOWN_AT_FIRST;
-  const finder = momentFinder(reload, (point, minuteMs) => restoreGuest(name, timeline.guest, point, minuteMs));
+
+  /**
+   * @param {Api.TimelinePoint} point
+   * @param {number} minuteMs
+   * @param {string} [style]
+   */
+  function filesButton(point, minuteMs, style) {
+    const id = isRange(point) ? minuteId(minuteMs) : point.id;
+    return mayReadFiles() && action('Files', () => showFiles(name, id), style);
+  }
+
+  const finder = momentFinder(
+    reload,
+    (point, minuteMs) => restoreGuest(name, timeline.guest, point, minuteMs),
+    filesButton,
+  );
 
   /** @param {Api.TimelinePoint} point */
   const restoreButton = (point) => action('Restore', () => restoreGuest(name, timeline.guest, point), 'small');
@@ -101,7 +117,7 @@ export function open({ name, reload }) {
   const columns = [
     { title: 'Point', class: 'fill', cell: (point) => describePoint(name, point) },
     { title: 'Age', class: 'wide', cell: (point) => time(point.taken_ms) },
-    actionColumn((point) => !point.problem && restoreButton(point)),
+    actionColumn((point) => [filesButton(point, point.taken_ms, 'small'), !point.problem && restoreButton(point)]),
   ];
 
   /** @param {string} kind */
@@ -142,9 +158,10 @@ export function open({ name, reload }) {
       action('Snapshot', () => snapshotGuest(guest.name)),
       action('Back up', () => backUpGuest(guest.name)),
     ];
+    const browse = mayReadFiles() && timeline.points.length > 0 && action('Get a file back', () => showFiles(name));
     const status = badge(exists ? guest.state : 'deleted');
     return [
-      heading({ title: name, parent: ['#/guests', 'Guests'], status }, exists && !isOneDisk && controls),
+      heading({ title: name, parent: ['#/guests', 'Guests'], status }, browse, exists && !isOneDisk && controls),
       h(
         'div.problems',
         isOneDisk && notice('warn', 'This is the timeline of one disk', ['The whole guest: ', guestLink(guest.name)]),

@@ -30,10 +30,10 @@ export async function showGuestOf(volume) {
  * Minutes are named in UTC, because daylight saving time makes some local ones ambiguous.
  * @param {number} ms
  */
-const minuteId = (ms) => `${new Date(ms).toISOString().slice(0, 16)}Z`;
+export const minuteId = (ms) => `${new Date(ms).toISOString().slice(0, 16)}Z`;
 
 /** @param {Api.TimelinePoint} point */
-const isRange = (point) => point.kind === 'minute' && point.first_ms < point.taken_ms;
+export const isRange = (point) => point.kind === 'minute' && point.first_ms < point.taken_ms;
 
 /** @param {Api.TimelinePoint} point */
 export function pointTime(point) {

@@ -1,6 +1,7 @@
-//! The part of `/api/v1` that this server answers by itself: `MonitorService`, the login, and the dashboard's stream.
+//! The part of `/api/v1` that this server answers by itself: `MonitorService`, the login, streams and downloads.
 //! `monitor.proto` documents the calls.
 
+pub mod download;
 mod forms;
 mod history;
 pub mod login;

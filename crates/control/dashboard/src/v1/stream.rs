@@ -15,7 +15,7 @@ use schema::json;
 use schema::reflect::DynamicMessage;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -60,10 +60,29 @@ pub fn relay(app: Arc<App>, caller: Caller, mut messages: Streaming<DynamicMessa
 }
 
 /// Keeps the caller's connection open, unless its token or session has ended, or its user has another role by now.
-async fn renew(app: &App, caller: &Caller) -> Option<()> {
+pub(super) async fn renew(app: &App, caller: &Caller) -> Option<()> {
     authenticate(app, caller.credential).await.ok().filter(|now| now.token.role == caller.token.role)?;
     caller.client.trust();
     Some(())
+}
+
+/// Counts a stream or a download against the limit of the caller's project, or else against that of this server.
+pub(super) fn stream_permit(app: &App, caller: &Caller) -> Result<OwnedSemaphorePermit> {
+    let (streams, limit) = match caller.project() {
+        Some(project) => {
+            (app.authenticator.allowances.of(&project).streams.clone(), grpc::allowances::STREAMS_MAX)
+        }
+        None => (app.streams.clone(), STREAMS_MAX),
+    };
+    streams.try_acquire_owned().map_err(|_| {
+        Error::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            ErrorCode::TOO_MANY_STREAMS,
+            "this metadata server cannot serve another event stream or download",
+        )
+        .cause(format!("{limit} streams are open"))
+        .remedy("close some of them, or use another metadata server")
+    })
 }
 
 /// Responds with the messages that `feed` sends. It is stopped when the client disconnects.
@@ -71,22 +90,7 @@ fn open<F>(app: &App, caller: &Caller, feed: impl FnOnce(mpsc::Sender<Message>) 
 where
     F: Future<Output = Option<()>> + Send + 'static,
 {
-    let (streams, limit) = match caller.project() {
-        Some(project) => {
-            (app.authenticator.allowances.of(&project).streams.clone(), grpc::allowances::STREAMS_MAX)
-        }
-        None => (app.streams.clone(), STREAMS_MAX),
-    };
-    let permit = streams.try_acquire_owned().map_err(|_| {
-        Error::new(
-            StatusCode::TOO_MANY_REQUESTS,
-            ErrorCode::TOO_MANY_STREAMS,
-            "this metadata server cannot serve another event stream",
-        )
-        .cause(format!("{limit} streams are open"))
-        .remedy("close some of them, or use another metadata server")
-    })?;
-
+    let permit = stream_permit(app, caller)?;
     let (sender, messages) = mpsc::channel(4);
     let feeding = feed(sender.clone());
     tokio::spawn(async move {
