@@ -3,9 +3,9 @@
 //! The programs need only the C library. A package that is built on Debian 12 therefore also installs on Debian 13.
 
 mod archive;
+mod optional;
 mod preinst;
 mod proxmox;
-mod share;
 
 use crate::manual;
 use crate::publisher::Publisher;
@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p helper";
+pub const PACKAGES: &str =
+    "-p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p files -p helper";
 /// Debian requires a maintainer with an email address, and the project has none. RFC 2606 reserves `.invalid`, so mail to
 /// this address is never delivered. The field `Homepage` of a published package leads to the repository instead.
 const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";
@@ -111,16 +112,22 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Builds the packages `blockd`, `blockd-pve` and `blockd-share` and the plain archive, and returns their paths.
-pub fn build_all(options: &Options) -> Result<[PathBuf; 4]> {
+/// Builds the packages `blockd`, `blockd-pve`, `blockd-share` and `blockd-files` and the plain archive, and returns
+/// their paths.
+pub fn build_all(options: &Options) -> Result<[PathBuf; 5]> {
     let package = build(options)?;
     let archive = archive::build(&package, &options.version(), &source_time()?)?;
-    Ok([package, build_plugin(options)?, build_share(options)?, archive])
+    Ok([package, build_plugin(options)?, build_share(options)?, build_files(options)?, archive])
 }
 
 /// Builds the package `blockd-share` and returns its path.
 pub fn build_share(options: &Options) -> Result<PathBuf> {
-    share::build(&options.bin_dir()?, &options.version(), &source_time()?, &options.output())
+    optional::SHARE.build(options)
+}
+
+/// Builds the package `blockd-files` and returns its path.
+pub fn build_files(options: &Options) -> Result<PathBuf> {
+    optional::FILES.build(options)
 }
 
 /// Builds the package `blockd-pve` and returns its path.

@@ -31,6 +31,8 @@ pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "b
 pub const HELPER: &str = "blockd-helper";
 /// The program of the package `blockd-share`.
 pub const SHARE_DAEMON: &str = "blockd-share";
+/// The program of the package `blockd-files`.
+pub const FILE_DAEMON: &str = "blockd-files";
 /// The further programs that tests start.
 const TEST_TOOLS: [&str; 3] = ["blockd-csi", "powercut-fs", "jepsen-like"];
 
@@ -53,7 +55,7 @@ pub fn dev() -> Result<PathBuf> {
         // packages and at least one test target are selected.
         let programs = PACKAGED
             .iter()
-            .chain(&[HELPER, SHARE_DAEMON])
+            .chain(&[HELPER, SHARE_DAEMON, FILE_DAEMON])
             .chain(&TEST_TOOLS)
             .map(|name| format!("--bin={name}"));
         cargo("build --quiet --workspace --test e2e").args(programs).run_attached()?;
@@ -73,7 +75,7 @@ pub fn optimized_with_test_tools() -> Result<PathBuf> {
         std::fs::create_dir_all(&dir)?;
         let dist = build_dist()?;
         link_programs(&PACKAGED, &dist, &dir)?;
-        link_programs(&[HELPER, SHARE_DAEMON], &dist, &dir)?;
+        link_programs(&[HELPER, SHARE_DAEMON, FILE_DAEMON], &dist, &dir)?;
         link_programs(&TEST_TOOLS, &dev()?, &dir)?;
         Ok(dir)
     })
@@ -94,7 +96,7 @@ fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
 
 /// Builds the programs of the Debian packages and returns their directory.
 pub fn build_dist() -> Result<PathBuf> {
-    build_for_installation(&[&PACKAGED[..], &[HELPER, SHARE_DAEMON]].concat())
+    build_for_installation(&[&PACKAGED[..], &[HELPER, SHARE_DAEMON, FILE_DAEMON]].concat())
 }
 
 /// Builds `programs` in the `dist` profile and returns their directory.
@@ -102,7 +104,7 @@ pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
     // The selected packages decide the libraries' features. A fixed selection lets all programs share one build of each
     // library. `--workspace` would also compile the simulator's seeded bugs into the daemons.
     let mut build = cargo(
-        "build --profile dist -p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p csi -p helper",
+        "build --profile dist -p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p files -p csi -p helper",
     );
     build.args(programs.iter().map(|name| format!("--bin={name}")));
     // Only blockd is on the data path, so only blockd gets link-time optimization. That step reads the libraries'

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 #[derive(clap::Args, Debug, Default)]
 pub struct Options {
     /// Files of the packages blockd and blockd-pve, for the hosts that lack them. Without a file, a host installs the
-    /// package from its apt sources. The file of the optional blockd-share is ignored.
+    /// package from its apt sources. The files of blockd-share and blockd-files are ignored.
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub packages: Vec<PathBuf>,
     /// Network for volume data, such as 10.5.0.0/24. By default that of the existing blockd hosts, or else Proxmox's

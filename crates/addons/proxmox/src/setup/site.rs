@@ -71,8 +71,8 @@ impl Site {
             let name = path.display().to_string();
             let package =
                 local.run(&["dpkg-deb", "--show", "--showformat=${Package}=${Version}", "--", &name])?;
-            // A pattern such as `blockd*.deb` also matches this optional package.
-            if package.starts_with("blockd-share=") {
+            // A pattern such as `blockd*.deb` also matches these optional packages.
+            if package.starts_with("blockd-share=") || package.starts_with("blockd-files=") {
                 continue;
             }
             if !package.split_once('=').is_some_and(|(package, _)| PACKAGES.contains(&package)) {
