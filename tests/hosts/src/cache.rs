@@ -17,6 +17,8 @@ pub enum Release {
     Debian12,
     /// The same with the packages that `blockd-share` depends on, because a host cannot reach Debian's mirrors.
     Debian12WithNfsServer,
+    /// Debian 12 with the packages that `blockd-files` depends on, and a kernel for its appliance.
+    Debian12WithLibguestfs,
     /// The base of Proxmox VE 9.
     Debian13,
 }
@@ -47,6 +49,11 @@ pub(crate) fn root_file_system(release: Release) -> Result<PathBuf> {
         Release::Debian12WithNfsServer => {
             ("bookworm-nfs", "bookworm", ",nfs-ganesha-vfs,iputils-arping,e2fsprogs")
         }
+        Release::Debian12WithLibguestfs => (
+            "bookworm-guestfs",
+            "bookworm",
+            ",bubblewrap,libguestfs-perl,libguestfs-xfs,linux-image-cloud-amd64",
+        ),
         Release::Debian13 => ("trixie", "trixie", ""),
     };
     let packages = format!("{HOST_PACKAGES}{more_packages}");

@@ -23,7 +23,7 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_SHARE_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and the one that upgrades start from. `cargo xtask verify` builds them. |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_SHARE_PACKAGE`, `BLOCKD_FILES_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and the one that upgrades start from. `cargo xtask verify` builds them. |
 //! | `BLOCKD_RELEASE` | The output of `cargo xtask release`. `cargo xtask verify` builds a draft. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
@@ -56,6 +56,11 @@ pub fn proxmox_package() -> Result<PathBuf> {
 /// Returns the path of the package `blockd-share`.
 pub fn share_package() -> Result<PathBuf> {
     path_in("BLOCKD_SHARE_PACKAGE")
+}
+
+/// Returns the path of the package `blockd-files`.
+pub fn files_package() -> Result<PathBuf> {
+    path_in("BLOCKD_FILES_PACKAGE")
 }
 
 /// Returns the path of the package that upgrades start from. Unless it is an earlier release, it has the same programs.

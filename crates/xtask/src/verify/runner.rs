@@ -287,6 +287,7 @@ fn provide(need: Need) -> Result<Variables> {
                 ("BLOCKD_PACKAGE", package::build(&options)?.into()),
                 ("BLOCKD_PVE_PACKAGE", package::build_plugin(&options)?.into()),
                 ("BLOCKD_SHARE_PACKAGE", package::build_share(&options)?.into()),
+                ("BLOCKD_FILES_PACKAGE", package::build_files(&options)?.into()),
             ]
         }
         Need::Release => {

@@ -74,8 +74,8 @@ pub enum Work {
 pub enum Need {
     /// The optimized programs, in the directory `BLOCKD_BIN_DIR`.
     Programs,
-    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the optional ones in `BLOCKD_PVE_PACKAGE`
-    /// and `BLOCKD_SHARE_PACKAGE`.
+    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the optional ones in
+    /// `BLOCKD_PVE_PACKAGE`, `BLOCKD_SHARE_PACKAGE` and `BLOCKD_FILES_PACKAGE`.
     Package,
     /// A draft release of those programs, in the directory `BLOCKD_RELEASE`.
     Release,
@@ -275,6 +275,15 @@ pub const SUITES: &[Suite] = &[
         needs: &[Need::Programs, Need::Package],
         queue: Queue::Exclusive,
         work: Work::Tests(&["e2e::shares::", "guests::shares::", "guests::adoption::share::"]),
+    },
+    Suite {
+        name: "files",
+        description: "Single files from the points of a Linux guest, from damaged disks, and under faults",
+        needs_root: true,
+        needs: &[Need::Programs],
+        // The appliances are emulated, and one test rules out an election.
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["e2e::files::"]),
     },
     Suite {
         name: "adoption",

@@ -22,6 +22,8 @@ mod clients;
 mod data_path;
 mod encryption;
 mod faults;
+#[path = "../../../../crates/addons/files/tests/e2e/mod.rs"]
+mod files;
 mod monitoring;
 mod operations;
 mod partial;

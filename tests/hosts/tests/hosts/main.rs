@@ -7,6 +7,8 @@
 
 mod ansible;
 mod dashboard;
+#[path = "../../../../crates/addons/files/tests/hosts/mod.rs"]
+mod files;
 mod guest;
 mod installation;
 mod package;

@@ -10,7 +10,7 @@ use std::process::Command;
 #[ignore = "needs a package"]
 fn lintian_reports_no_errors() -> Result<()> {
     prerequisites::require(&["lintian"])?;
-    let packages = [hosts::package()?, hosts::share_package()?];
+    let packages = [hosts::package()?, hosts::share_package()?, hosts::files_package()?];
     eprint!("{}", Command::new("lintian").words("--allow-root --fail-on error").args(packages).run()?);
     Ok(())
 }

@@ -142,7 +142,7 @@ fn the_files_pass_the_checks_in_the_notes_and_fit_together() -> Result<()> {
         ensure!(checked.contains(&format!("{name}: OK")), "{name} has no checksum");
     }
 
-    for package in ["blockd_*_amd64", "blockd-pve_*_all", "blockd-share_*_amd64"] {
+    for package in ["blockd_*_amd64", "blockd-pve_*_all", "blockd-share_*_amd64", "blockd-files_*_amd64"] {
         sh(&format!("dpkg-deb --info {package}.deb"))?;
     }
 
