@@ -97,6 +97,7 @@ impl<F: PartialEq> Search<F> {
 }
 
 #[cfg(test)]
+#[expect(clippy::single_range_in_vec_init, reason = "a file can have a single version")]
 mod tests {
     use super::*;
 
