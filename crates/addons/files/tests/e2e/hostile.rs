@@ -180,7 +180,7 @@ fn read_damaged_snapshots(site: &Site, volume: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs libguestfs, and takes about twenty minutes"]
+#[ignore = "needs libguestfs, and takes up to an hour without KVM"]
 fn each_of_200_damaged_images_ends_in_data_or_an_error() -> Result<()> {
     let mut site = Site::start()?;
     make_damaged_snapshots(&site)?;
