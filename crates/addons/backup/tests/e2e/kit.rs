@@ -69,7 +69,7 @@ fn a_kit_brings_back_encrypted_disks_that_are_newer_than_it() -> Result<()> {
         ensure!(read_uri(&new.uri("n1", disk))? == *image, "{disk} has other data");
     }
     new.refused("backup create vm-1-disk-0", "E2805")?;
-    ensure!(new.refused("standby add vm-1 --yes", "E2851")?.text().contains("do not take it over"));
+    new.refused("standby add vm-1 --yes", "E2851")?.mentions(&["do not take it over"])?;
     ensure!(warns(&new, "BACKUP_READ_ONLY")?);
     assert_eq!(files(&old)?, before);
 
