@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most notes that are accepted with one reply.
 const NOTES_MAX: usize = 16;
 
-/// What an appliance needs from this host.
+/// The directories and sockets of this host that an appliance needs.
 #[derive(Clone)]
 pub struct Host {
     pub options: Options,

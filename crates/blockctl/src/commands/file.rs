@@ -323,7 +323,7 @@ fn versions_text(guest: &str, path: &str, versions: &[v1::FileVersion], end: &v1
 struct Response<S> {
     parts: S,
     progress: Progress,
-    /// What the host is doing. The parts that follow a status do not repeat it.
+    /// The host's latest status. The parts that follow a status do not repeat it.
     status: String,
 }
 

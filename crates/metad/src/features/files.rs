@@ -111,7 +111,7 @@ impl Exchange {
         let mut exchange =
             Exchange { relay: relay.clone(), id: work.id, host: String::new(), answers, next_sequence: 0 };
 
-        // A new leader has yet to hear from the daemons.
+        // The daemons have not polled a new leader yet.
         let deadline = Instant::now() + WAIT_MAX;
         loop {
             let arrival = relay.has_daemon.notified();

@@ -1,4 +1,4 @@
-//! What a download costs the repository and the cluster leader.
+//! The cost of a download for the repository and the cluster leader.
 
 use super::linux::Linux;
 use super::site::Site;

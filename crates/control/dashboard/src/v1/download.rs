@@ -32,7 +32,7 @@ const NAME_MAX: usize = 255;
 /// The next bytes of the body, or `None` to confirm that it is complete.
 type Piece = Option<Bytes>;
 
-/// What a part of the leader's response means for a download.
+/// The meaning of one part of the leader's response for a download.
 enum Step {
     Start(FileEntry),
     Data(Bytes),

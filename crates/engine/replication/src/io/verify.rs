@@ -51,7 +51,7 @@ pub(crate) enum Verdict {
     Done(Compared),
 }
 
-/// What is wrong with one extent of one replica.
+/// The fault in one extent of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     /// It has bad blocks, of which this is the first.
