@@ -6,12 +6,14 @@
 
 mod default;
 mod harness;
+mod previous;
 pub mod results;
 mod runner;
 mod suites;
 
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
+use std::path::PathBuf;
 use suites::SUITES;
 
 #[derive(clap::Args)]
@@ -29,6 +31,9 @@ pub struct Options {
     /// With --suite, run only the tests whose names contain this text. The result is not saved
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["all", "list"], requires = "suite")]
     test: Option<String>,
+    /// Upgrade from the packages of the previous release in this directory [default: build them from the git history]
+    #[arg(long, value_name = "DIR", conflicts_with = "list", requires = "level")]
+    previous: Option<PathBuf>,
     /// Describe the suites, and show their last results
     #[arg(long)]
     list: bool,
@@ -57,11 +62,15 @@ pub fn run(options: &Options) -> Result<()> {
             suite.name
         );
     }
+    // A mistyped directory should not be discovered after the long build.
+    if let Some(dir) = &options.previous {
+        previous::find(dir)?;
+    }
     let mode = match &options.test {
         Some(text) => runner::Mode::Only(text),
         None if options.restart => runner::Mode::Restart,
         None if options.all => runner::Mode::Resume,
         None => runner::Mode::Repeat,
     };
-    runner::run(&chosen, mode)
+    runner::run(&chosen, mode, options.previous.as_deref())
 }

@@ -1,6 +1,7 @@
 //! Prepares what the chosen suites need, runs them in their [queues](Queue), and records their results.
 
 use super::harness::{self, IgnoredTest};
+use super::previous;
 use super::results::{self, Results, clock_time};
 use super::suites::{self, Need, Queue, Suite, Work};
 use crate::{package, release, tools};
@@ -9,6 +10,7 @@ use e2e::{Run, binaries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -40,6 +42,8 @@ type Variables = Vec<(&'static str, OsString)>;
 
 struct Runner<'a> {
     mode: Mode<'a>,
+    /// The directory of the previous release's packages, unless they are to be built.
+    previous: Option<&'a Path>,
     source: String,
     results: Mutex<Results>,
     /// A run of some tests, or of programs that were built elsewhere, says nothing about a suite on this source.
@@ -50,7 +54,9 @@ struct Runner<'a> {
 }
 
 /// Runs `chosen`, even after a suite has failed, and prints the table of results.
-pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
+///
+/// `previous` is the directory of the previous release's packages. Without it, they are built if a suite needs them.
+pub fn run(chosen: &[&Suite], mode: Mode, previous: Option<&Path>) -> Result<()> {
     let _lock = results::lock()?;
     let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
     let start = Instant::now();
@@ -60,6 +66,7 @@ pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
     }
     let mut runner = Runner {
         mode,
+        previous,
         source: results::source_id()?,
         results: Mutex::new(results),
         saves_results,
@@ -116,7 +123,7 @@ impl Runner<'_> {
         }
         for need in BTreeSet::from_iter(pending.iter().flat_map(|suite| suite.needs)) {
             // Only the suites that need it fail, so that one missing tool does not cost a whole run.
-            match self.build(&format!("{need:?}"), || provide(*need))? {
+            match self.build(&format!("{need:?}"), || provide(*need, self.previous))? {
                 Ok(variables) => drop(self.prepared.insert(*need, variables)),
                 Err(error) => eprintln!("error: {error:#}"),
             }
@@ -278,7 +285,7 @@ fn timeout_minutes(test: &str) -> u64 {
     TEST_TIMEOUT_MINUTES.saturating_add(chosen.and_then(|minutes| minutes.parse().ok()).unwrap_or(0))
 }
 
-fn provide(need: Need) -> Result<Variables> {
+fn provide(need: Need, previous: Option<&Path>) -> Result<Variables> {
     Ok(match need {
         Need::Programs => vec![("BLOCKD_BIN_DIR", binaries::optimized_with_test_tools()?.into())],
         Need::Package => {
@@ -296,17 +303,10 @@ fn provide(need: Need) -> Result<Variables> {
             release::build(&release::Options { bin_dir, ..Default::default() }, &dir)?;
             vec![("BLOCKD_RELEASE", dir.into())]
         }
-        // The caller has the package of an earlier release.
-        Need::PreviousPackage if std::env::var_os("BLOCKD_PREVIOUS_PACKAGE").is_some() => Vec::new(),
-        Need::PreviousPackage => {
-            let options = package::Options {
-                bin_dir: Some(binaries::optimized()?),
-                // Debian sorts a tilde before the end of a version.
-                version: Some(package::Options::default().version() + "~previous"),
-                output: Some(binaries::target_dir().join("previous-package")),
-            };
-            vec![("BLOCKD_PREVIOUS_PACKAGE", package::build(&options)?.into())]
-        }
+        Need::PreviousPackages => match previous {
+            Some(dir) => previous::find(dir)?,
+            None => previous::find(&previous::build()?)?,
+        },
         Need::Tool(program) => tools::install(program).map(|()| Vec::new())?,
     })
 }

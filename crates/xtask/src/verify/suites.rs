@@ -79,8 +79,9 @@ pub enum Need {
     Package,
     /// A draft release of those programs, in the directory `BLOCKD_RELEASE`.
     Release,
-    /// A package of those programs with a lower version, in the file `BLOCKD_PREVIOUS_PACKAGE`.
-    PreviousPackage,
+    /// The packages of the [previous release](super::previous), in the files `BLOCKD_PREVIOUS_PACKAGE`,
+    /// `BLOCKD_PREVIOUS_PVE_PACKAGE` and `BLOCKD_PREVIOUS_SHARE_PACKAGE`.
+    PreviousPackages,
     /// A program that Debian does not package, on the `PATH`. It is installed from conda-forge if it is missing.
     Tool(&'static str),
 }
@@ -238,9 +239,9 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        description: "Rolling upgrades under load, from the dashboard, with apt and with Ansible",
+        description: "Rolling upgrades from the previous release under load: with apt, the dashboard and Ansible",
         needs_root: true,
-        needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
+        needs: &[Need::Programs, Need::Package, Need::PreviousPackages],
         queue: Queue::Platforms,
         work: Work::Tests(&["e2e::upgrade::", "hosts::upgrade::", "hosts::ansible::upgrade::"]),
     },
@@ -322,7 +323,7 @@ pub const SUITES: &[Suite] = &[
         name: "soak",
         description: "Seven booted hosts with guests, backups and an upgrade, under a fault every minute",
         needs_root: true,
-        needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
+        needs: &[Need::Programs, Need::Package, Need::PreviousPackages],
         queue: Queue::Exclusive,
         work: Work::Tests(&["hosts::soak::"]),
     },
