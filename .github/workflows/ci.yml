@@ -16,7 +16,8 @@ concurrency:
 jobs:
   verify:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    # Without a cache, it takes 53 minutes on two cores.
+    timeout-minutes: 90
     # The tests need io_uring, FUSE and network namespaces.
     container:
       image: rust:1.100-bookworm
@@ -39,7 +40,7 @@ jobs:
 
   lints:
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 45
     container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
@@ -55,7 +56,7 @@ jobs:
 
   package:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     # A package that is built on Debian 12 installs on Debian 12 and 13.
     container: rust:1.100-bookworm
     steps:

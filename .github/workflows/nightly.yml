@@ -10,7 +10,39 @@ permissions:
   contents: read
 
 jobs:
-  all:
+  # One machine needs much longer for all suites than the six hours that a job may take.
+  suites:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - part: lints-and-models
+            suites: clippy,rustdoc,dependencies,javascript,recovery-model,models,fuzz
+          - part: simulator
+            suites: simulator
+          - part: faults
+            suites: faults,jepsen-like
+          - part: volumes
+            suites: volumes,vault,monitoring,csi
+          - part: backups
+            suites: backups,safety
+          - part: hosts
+            suites: hosts,release
+          - part: upgrades
+            suites: upgrade,soak
+          - part: guests
+            suites: guests,shares
+          - part: files
+            suites: files
+          - part: adoption
+            suites: adoption,zfs
+          - part: partial
+            suites: partial
+          - part: site
+            suites: site
+          - part: clean-room
+            suites: clean-room
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     # The suites need root on Debian 12, with io_uring, FUSE, loop devices and network namespaces. Booted hosts
@@ -25,6 +57,9 @@ jobs:
         - /mnt/cache:/var/cache/blockd-hosts
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrades start from the previous release, which is built from its commit.
+          fetch-depth: 0
       - name: Prepare the container
         run: |
           chmod 1777 /tmp /var/tmp
@@ -39,19 +74,42 @@ jobs:
         with:
           cache-on-failure: true
       # A rare failure of a fault test may be a rare loss of data, so nothing is repeated.
-      - run: cargo xtask verify --all --restart
+      - run: cargo xtask verify --suite ${{ matrix.suites }}
+        # This leaves time to upload the logs.
+        timeout-minutes: 340
+      # A run that is cancelled or out of time needs its logs too, and a later attempt must not replace them.
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.part }}-${{ github.run_attempt }}
+          path: target/verify
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: part-${{ matrix.part }}-${{ github.run_attempt }}
+          path: target/verify/results.json
+
+  # This job merges the results of every attempt, so a test stays failed if its job is run again and passes.
+  all:
+    needs: suites
+    if: ${{ !cancelled() }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    container: rust:1.100-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: part-*
+          path: target/parts
+      - run: cargo xtask verify --merge target/parts/*/results.json
       - if: always()
         run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
         with:
           name: results
           path: target/verify/results.json
-      # A run that is cancelled or out of time needs its logs too, and a later attempt must not replace them.
-      - if: always()
-        uses: actions/upload-artifact@v4
-        with:
-          name: logs-${{ github.run_attempt }}
-          path: target/verify
 
   arm64:
     runs-on: ubuntu-24.04-arm

@@ -1,6 +1,6 @@
 //! The default level: the README's test command, which CI runs too.
 //!
-//! It must finish within 25 minutes on two cores, including the build. The workspace is therefore compiled only once:
+//! It takes about 50 minutes on two cores, including the build. To keep it that short, the workspace is compiled only once:
 //! the simulator and the daemons come from the same build as the tests. The end-to-end tests mostly wait, so they
 //! start as soon as the daemons exist. Everything that only needs CPU time runs beside them, at the lowest priority.
 

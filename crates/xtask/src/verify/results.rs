@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -116,8 +116,33 @@ impl Results {
         if !path.exists() {
             return Ok(Results::default());
         }
-        let results = serde_json::from_slice(&std::fs::read(&path)?);
+        Results::read(&path)
+    }
+
+    /// Reads the results that a run has saved in the file `path`.
+    pub fn read(path: &Path) -> Result<Results> {
+        let json = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let results = serde_json::from_slice(&json);
         results.with_context(|| format!("cannot read the results in {}; delete that file", path.display()))
+    }
+
+    /// Adds the results that `other` has for `source`, and returns the number of their suites.
+    ///
+    /// A test that has failed in either run stays failed. A second machine can thus not be used to repeat it until it
+    /// passes.
+    pub fn merge(&mut self, mut other: Results, source: &str) -> usize {
+        other.suites.retain(|_, result| result.source == source);
+        for (suite, result) in &other.suites {
+            self.begin(suite, source, std::iter::empty());
+            let tests = &mut self.suites.get_mut(suite).expect("the suite has begun").tests;
+            for (test, added) in &result.tests {
+                let known = tests.entry(test.clone()).or_default();
+                known.passed |= added.passed;
+                known.failures = known.failures.max(added.failures);
+                known.duration = known.duration.max(added.duration);
+            }
+        }
+        other.suites.len()
     }
 
     pub fn save(&self) -> Result<()> {
@@ -288,6 +313,27 @@ mod tests {
         }
         assert_eq!(results.outstanding("one"), ["faults"]);
         assert_eq!(results.outstanding("two").len(), SUITES.len());
+    }
+
+    #[test]
+    fn merged_runs_complete_each_other_but_hide_no_failure() {
+        let run = |source: &str, test: &str, passed: bool| {
+            let mut results = Results::default();
+            begin(&mut results, source);
+            results.record("faults", test, passed, MINUTE);
+            results
+        };
+        let mut all = run("older", "b", true);
+        assert_eq!(all.merge(run("one", "a", true), "one"), 1);
+        assert_eq!(all.merge(run("two", "b", true), "one"), 0);
+        assert_eq!(row(&all), "faults interrupted (1 of 2) 0:01:00 one");
+
+        all.merge(run("one", "b", true), "one");
+        assert!(all.has_passed("faults", "one"));
+
+        all.merge(run("one", "b", false), "one");
+        all.merge(run("one", "b", true), "one");
+        assert_eq!(row(&all), "faults FAILED (1 of 2) 0:02:00 one");
     }
 
     #[test]

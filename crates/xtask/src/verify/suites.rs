@@ -423,6 +423,20 @@ mod tests {
     }
 
     #[test]
+    fn the_nightly_workflow_runs_each_suite_in_one_job() {
+        let workflow = include_str!("../../../../.github/workflows/nightly.yml");
+        let jobs = workflow.lines().filter_map(|line| line.trim().strip_prefix("suites: "));
+        let mut listed = Vec::from_iter(jobs.flat_map(|suites| suites.split(',')));
+        // The clean room runs the default level.
+        listed.push(DEFAULT);
+        listed.sort_unstable();
+
+        let mut all = Vec::from_iter(SUITES.iter().map(|suite| suite.name));
+        all.sort_unstable();
+        assert_eq!(listed, all);
+    }
+
+    #[test]
     fn the_longest_prefix_decides() {
         assert_eq!(suite_of("e2e::faults::fencing::a_test"), Some("faults"));
         assert_eq!(suite_of("e2e::faults::random_faults::a_test"), Some("jepsen-like"));
