@@ -7,7 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Writes the programs of the Debian `package` and their licenses to an archive beside it, and returns its path.
+/// Writes the programs, the manual and the licenses of the Debian `package` to an archive beside it, together with a
+/// README. Returns the archive's path.
 ///
 /// The archive unpacks to one directory, because `blockctl` looks for the daemons beside its own file.
 pub fn build(package: &Path, version: &str, time: &str) -> Result<PathBuf> {
@@ -22,6 +23,9 @@ pub fn build(package: &Path, version: &str, time: &str) -> Result<PathBuf> {
         fs::rename(root.join("usr/share/doc/blockd").join(document), dir.join(document))?;
     }
     fs::write(dir.join("LICENSE"), fs::read("LICENSE")?)?;
+    fs::rename(root.join(super::MANUAL_DIR), dir.join("docs"))?;
+    let readme = fs::read_to_string("deploy/archive/README")?.replace("@VERSION@", version);
+    fs::write(dir.join("README"), readme)?;
 
     let archive = package.with_extension("tar.gz");
     image::pack(scratch.path(), &[&name], &archive, time)?;

@@ -175,6 +175,16 @@ fn the_plain_archive_runs_the_demo_without_root() -> Result<()> {
     shell.stdin(Stdio::null()).words("--reuid=nobody --regid=nogroup --clear-groups sh -ec");
     let printed = shell.arg(commands_in_notes("blockctl demo")?).run()?;
     ensure!(printed.contains("Stopped the cluster and removed its files"), "{printed}");
+
+    let unpacked = dir.path().join(format!("blockd-{}", VERSION.replace('-', "~")));
+    let readme = fs::read_to_string(unpacked.join("README"))?;
+    let files = Vec::from_iter(
+        readme.split_whitespace().filter(|word| word.starts_with("./") || word.starts_with("docs/")),
+    );
+    ensure!(files.contains(&"./blockctl"), "the README does not name the program:\n{readme}");
+    for file in files {
+        ensure!(unpacked.join(file).is_file(), "the README names {file}, which is not in the archive");
+    }
     Ok(())
 }
 
