@@ -30,7 +30,8 @@ pub fn compose(
          To try blockd without root, on Linux with the C library of Debian 12 or a newer one:\n\n\
          ```sh\ntar -xf blockd_*_amd64.tar.gz\nblockd-*/blockctl demo\n```\n\n\
          Read the [known limits](docs/reference/limits.md), and then [install](docs/guides/installation.md) or \
-         [upgrade](docs/guides/upgrade.md).\n\n\
+         [upgrade](docs/guides/upgrade.md). [Kubernetes](docs/guides/kubernetes.md#install-the-driver) needs the \
+         chart `blockd-csi-{VERSION}.tgz`. Its image is also here as a file, `blockd-csi_{VERSION}_amd64.tar`.\n\n\
          ## Tests\n\n\
          The source of this release is `{source}`. These are the results of `cargo xtask verify --all`. The suites run \
          only on amd64. Files for arm64, if there are any, have passed only the demo.\n\n```text\n{table}```\n\n\

@@ -146,12 +146,7 @@ fn the_files_pass_the_checks_in_the_notes_and_fit_together() -> Result<()> {
         sh(&format!("dpkg-deb --info {package}.deb"))?;
     }
 
-    let manifest: Value = serde_json::from_str(&sh("tar -xOf blockd-csi_*.tar manifest.json")?)?;
-    let objects = sh(&format!("helm template ../site/charts/blockd-csi-{VERSION}.tgz"))?;
-    ensure!(
-        objects.contains(manifest.string("0/RepoTags/0")?),
-        "the chart uses another image than {manifest}"
-    );
+    sh(&format!("cmp blockd-csi-{VERSION}.tgz ../site/charts/blockd-csi-{VERSION}.tgz"))?;
     let galaxy = hosts::ansible_program("ansible-galaxy")?;
     sh(&format!("{} collection install --offline blockd-cluster-{VERSION}.tar.gz", galaxy.display()))?;
 
@@ -184,6 +179,37 @@ fn the_plain_archive_runs_the_demo_without_root() -> Result<()> {
     ensure!(files.contains(&"./blockctl"), "the README does not name the program:\n{readme}");
     for file in files {
         ensure!(unpacked.join(file).is_file(), "the README names {file}, which is not in the archive");
+    }
+    Ok(())
+}
+
+/// This test has no Kubernetes. It shows only that the release has everything that the guide's command needs.
+#[test]
+#[ignore = "needs a release"]
+fn the_guide_installs_the_driver_from_the_chart_and_the_image_of_the_release() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let release = hosts::release_dir()?;
+    let sh = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.current_dir(&dir).stdin(Stdio::null()).args(["-ec", script]).arg(&release).run()
+    };
+    sh(r#"cp "$0"/files/blockd-csi-*.tgz .; tar -xf "$0"/files/blockd-csi_*_amd64.tar"#)?;
+    let manifest: Value = serde_json::from_str(&sh("cat manifest.json")?)?;
+
+    let guide = fs::read_to_string(workspace_root().join("docs/guides/kubernetes.md"))?;
+    let install = guide.lines().find(|line| line.starts_with("helm install "));
+    let install = install.context("the guide has no `helm install`")?;
+    sh("echo 'credential: {existingSecret: blockd-credential}' > blockd-credential.yaml")?;
+    let objects = sh(&install.replace("helm install", "helm template"))?;
+    ensure!(
+        objects.contains(manifest.string("0/RepoTags/0")?),
+        "the chart uses another image than {manifest}"
+    );
+
+    sh("mkdir root; tar -xf debian.tar -C root; tar -xf driver.tar -C root")?;
+    for program in ["blockd-csi", "blockd-map"] {
+        let version = sh(&format!("chroot root /usr/bin/{program} --version"))?;
+        ensure!(version.contains(VERSION), "the image has {version}");
     }
     Ok(())
 }
