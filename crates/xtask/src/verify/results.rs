@@ -116,14 +116,13 @@ impl Results {
         if !path.exists() {
             return Ok(Results::default());
         }
-        Results::read(&path)
+        Results::read(&path).context("the saved results are unusable; delete their file")
     }
 
     /// Reads the results that a run has saved in the file `path`.
     pub fn read(path: &Path) -> Result<Results> {
         let json = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let results = serde_json::from_slice(&json);
-        results.with_context(|| format!("cannot read the results in {}; delete that file", path.display()))
+        serde_json::from_slice(&json).with_context(|| format!("{} has no results of suites", path.display()))
     }
 
     /// Adds the results that `other` has for `source`, and returns the number of their suites.
