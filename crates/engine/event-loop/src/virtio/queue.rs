@@ -50,10 +50,11 @@ pub struct Queue {
 
 impl Queue {
     /// Starts a queue at position `base` of the available ring. `inflight` holds the device's region and the index of
-    /// this queue. With it, the queue continues exactly where an earlier process stopped, and `base` is ignored.
+    /// this queue. If the queue fits into it, the queue continues exactly where an earlier process stopped, and `base`
+    /// is ignored.
     ///
     /// # Errors
-    /// Fails if the layout is invalid, is outside `memory` or does not fit into the inflight region.
+    /// Fails if the layout is invalid or outside `memory`.
     pub fn start(
         memory: &Memory,
         disk: &Disk,
@@ -69,12 +70,10 @@ impl Queue {
         }
         let used = memory.access(|guest| ring.used_idx(guest, Ordering::Acquire))?.map_err(ring_fault)?.0;
 
-        let mut tracker = match inflight {
-            Some((region, index)) => {
-                Some(region.tracker(&memory.guard, index, layout.size).ok_or(Fault::Layout)?)
-            }
-            None => None,
-        };
+        // QEMU 10.0.13 gives its guests queues of 1,024 descriptors, but sizes the region for 128. Such a queue works
+        // without a tracker. Its size changes only with a reset, so the next process makes the same choice.
+        let mut tracker =
+            inflight.and_then(|(region, index)| region.tracker(&memory.guard, index, layout.size));
         let mut recovered = Vec::new();
         let mut next_available = base;
         if let Some(tracker) = &mut tracker {

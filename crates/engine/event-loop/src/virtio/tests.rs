@@ -276,7 +276,18 @@ fn read_does_not_complete_once_any_shared_memory_is_lost() {
 
 #[test]
 fn queue_without_inflight_tracking_publishes_in_order() {
+    check_publication_in_order(Guest::new());
+}
+
+#[test]
+fn queue_that_exceeds_its_inflight_region_publishes_in_order() {
+    let size = Driver::LAYOUT.size / 2;
     let mut guest = Guest::new();
+    guest.restart(&Inflight::map(shared_file(Inflight::bytes(2, size)), 0, 2, size).unwrap());
+    check_publication_in_order(guest);
+}
+
+fn check_publication_in_order(mut guest: Guest) {
     for head in [6, 0, 3] {
         guest.submit(head, OUT, 0, DATA, 512);
     }
