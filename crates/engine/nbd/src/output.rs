@@ -12,6 +12,11 @@ use std::collections::VecDeque;
 
 /// Payloads up to this many bytes are copied after their header, which is cheaper than a separate piece.
 const INLINE_MAX: usize = 32 << 10;
+/// The most recycled buffers that are kept. Several buffers are in use while the client reads slowly.
+const SPARES_MAX: usize = 4;
+/// The capacity in bytes that a recycled buffer may keep, which holds the replies to 64 reads of 4 KiB. A long read of
+/// scattered blocks is copied whole, and an idle connection would otherwise keep that memory until it closes.
+const SPARE_CAPACITY_MAX: usize = 272 << 10;
 
 /// One piece of the outgoing byte stream. Pieces must be sent in order.
 #[derive(Debug)]
@@ -134,10 +139,9 @@ impl Output {
 
     /// Takes back a buffer that `poll` returned, for reuse.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        /// Several buffers are in use while the client reads slowly.
-        const SPARES_MAX: usize = 4;
         buffer.clear();
         if self.spare.len() < SPARES_MAX {
+            buffer.shrink_to(SPARE_CAPACITY_MAX);
             self.spare.push(buffer);
         }
     }
@@ -150,5 +154,28 @@ impl Output {
                 self.recycle(bytes);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_connection_does_not_keep_the_memory_of_its_longest_replies() {
+        let block = Payload::copy_of(&[7; BLOCK]);
+        let mut output = Output::default();
+        for _ in 0..3 {
+            for _ in 0..2048 {
+                output.data(block.clone(), 0, BLOCK);
+            }
+            let mut sent = Vec::new();
+            output.drain_into(&mut sent);
+            assert_eq!(sent.len(), 8 << 20);
+        }
+
+        let kept = output.tail.capacity() + output.spare.iter().map(Vec::capacity).sum::<usize>();
+        assert!(kept > 0, "no buffer is reused");
+        assert!(kept <= (SPARES_MAX + 1) * SPARE_CAPACITY_MAX, "{kept} bytes are kept");
     }
 }
