@@ -16,6 +16,7 @@ use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::rows::task_work::Work;
 use schema::rows::{
     MetadataWork, PruneWork, RepositoryConfig, RepositoryStatus, ScheduleRow, StartUpkeep, VerifyWork,
+    VolumeStatus,
 };
 
 /// The least time between two backups of the metadata for new keys, because volumes are often created in bursts.
@@ -79,12 +80,18 @@ pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Transaction<
     let mut works = Vec::new();
     for (name, config) in cx.tables.named::<RepositoryConfig>() {
         let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
-        if !config.connected || config.is_read_only() || status.metadata_keys == digest {
+        if !config.connected || config.is_read_only() {
             continue;
         }
         let is_due = match status.metadata_failure {
-            Some(failure) => cx.now_ms.abs_diff(failure.time_ms) >= HOUR,
-            None => cx.now_ms.abs_diff(status.metadata_ms) >= NEW_KEYS_INTERVAL_MS,
+            // The new key may have been deleted since, but only a successful backup ends the warning.
+            Some(failure) => {
+                cx.now_ms.abs_diff(failure.time_ms) >= HOUR || has_backup_since(cx, name, failure.time_ms)
+            }
+            None => {
+                status.metadata_keys != digest
+                    && cx.now_ms.abs_diff(status.metadata_ms) >= NEW_KEYS_INTERVAL_MS
+            }
         };
         let work = Work::Metadata(MetadataWork { repository: name.into(), only_new_keys: true });
         if is_due && cx.backups().pending_tasks().all(|task| task.work != work) {
@@ -92,4 +99,10 @@ pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Transaction<
         }
     }
     (!works.is_empty()).then(|| Transaction::new(cx).start(works))
+}
+
+/// Returns whether a volume has been backed up after `time_ms`, which shows that the repository accepts writes again.
+fn has_backup_since(cx: &BackupContext, repository: &str, time_ms: u64) -> bool {
+    let mut statuses = cx.tables.values::<VolumeStatus>();
+    statuses.any(|status| status.repository == repository && status.finished_ms > time_ms)
 }

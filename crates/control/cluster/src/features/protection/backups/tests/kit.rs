@@ -6,9 +6,10 @@ use crate::features::protection::backups::kit;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{backup_request, cancel_request, row_request};
 use errors::ErrorCode;
+use protection_rules::backups::volume_record_name;
 use proto::Span;
 use proto::keys::{DataKeyId, WrappedKey};
-use schema::rows::{RepositoryConfig, RepositorySecret, RepositoryStatus};
+use schema::rows::{Incident, RepositoryConfig, RepositorySecret, RepositoryStatus, VolumeStatus};
 use schema::{rpc, v1};
 
 fn configure(fleet: &mut Fleet, config: RepositoryConfig) {
@@ -73,6 +74,33 @@ fn a_new_key_is_backed_up_once_without_any_policy() {
     fleet.admin(cancel_request(job)).unwrap();
     fleet.run(Span::secs(130));
     assert!(pending(&fleet).is_empty());
+}
+
+#[test]
+fn a_failed_backup_of_the_keys_is_repeated_once_the_repository_works_again() {
+    let mut fleet = fleet();
+    create_encrypted(&mut fleet, 1, "file:1");
+    let time_ms = fleet.wall_ms();
+    let status = RepositoryStatus {
+        // The key for which the backup was made has been deleted again.
+        metadata_keys: RepositoryStatus::digest_of(&key_views(&fleet.state)),
+        metadata_failure: Some(Incident { time_ms, message: "the repository is full".into() }),
+        ..Default::default()
+    };
+    fleet.admin(row_request("r", &status)).unwrap();
+    configure(&mut fleet, RepositoryConfig::default());
+    fleet.run(Span::secs(130));
+    assert!(pending(&fleet).is_empty());
+
+    let backed_up = VolumeStatus {
+        repository: "r".into(),
+        volume: "v".into(),
+        finished_ms: time_ms + 1,
+        ..Default::default()
+    };
+    fleet.admin(row_request(&volume_record_name("r", "v"), &backed_up)).unwrap();
+    fleet.run(Span::secs(130));
+    assert_eq!(pending(&fleet), ["metadata"]);
 }
 
 #[test]
