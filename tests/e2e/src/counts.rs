@@ -1,4 +1,5 @@
-//! Counts the allocations and the copied bytes that a guest's request costs all nodes together.
+//! Counts the allocations and the copied bytes that a guest's request costs all nodes together, and the live heap of
+//! a node.
 //!
 //! The nodes load `tools/instruments/counts.c`, so the programs are the ones that users run, and an earlier build can
 //! be counted too. Heartbeats, leases and the metrics page also allocate, however few requests there are. Their share
@@ -28,7 +29,19 @@ pub struct Counts {
     pub short_copy_bytes: f64,
 }
 
-/// The requests, followed by the counters in the order of their file.
+/// The memory that a process has allocated and not yet freed. Unlike the resident size, it does not depend on how much
+/// free memory the allocator keeps.
+#[derive(Clone, Copy, Debug)]
+pub struct LiveHeap {
+    /// The number of allocations.
+    pub allocations: i64,
+    /// Their total size, as the allocator has rounded it.
+    pub bytes: i64,
+    /// The part of `bytes` in page-aligned allocations, which are nearly all buffers for I/O.
+    pub buffer_bytes: i64,
+}
+
+/// The requests, followed by the counters of the shards in the order of their file.
 type Totals = [f64; 5];
 
 impl Cluster {
@@ -37,12 +50,32 @@ impl Cluster {
         let library = self.path("counts.so");
         binaries::compile_instrument("counts", "-shared -fPIC -fno-builtin", &library)?;
         std::fs::create_dir(self.path(COUNTS_DIR))?;
+
+        // The nodes must keep an accelerated clock.
+        let mut libraries = vec![&library];
+        for (name, value) in &self.host().variables {
+            if *name == "LD_PRELOAD" {
+                libraries.push(value);
+            }
+        }
+        let preload = std::env::join_paths(libraries)?;
+
         for node in self.nodes() {
             self.signal(&node, "TERM")?;
             let mut start = self.command(&format!("dev start {node}"));
-            start.env("LD_PRELOAD", &library).env("BLOCKD_COUNTS_DIR", self.path(COUNTS_DIR)).run()?;
+            start.env("LD_PRELOAD", &preload).env("BLOCKD_COUNTS_DIR", self.path(COUNTS_DIR)).run()?;
         }
         self.volumes()?.iter().try_for_each(|volume| self.wait(volume, "healthy"))
+    }
+
+    /// Returns the live heap of the node with the process ID `pid`, without disturbing it.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless [`Cluster::start_counting`] has started that process.
+    pub fn live_heap(&self, pid: u32) -> Result<LiveHeap> {
+        let [.., allocations, bytes, buffer_bytes] = self.read_counters(pid)?;
+        Ok(LiveHeap { allocations, bytes, buffer_bytes })
     }
 
     /// Runs a fio job through n1, and counts for `period` after a warm-up. The idle count takes another `period`.
@@ -84,16 +117,24 @@ impl Cluster {
     fn count_totals(&self, pids: &[u32]) -> Result<Totals> {
         let mut totals = [self.plain_metric("n1", "blockd_guest_requests_total")? as f64, 0.0, 0.0, 0.0, 0.0];
         for pid in pids {
-            let bytes = std::fs::read(self.path(COUNTS_DIR).join(pid.to_string()))
-                .with_context(|| format!("process {pid} has no counters; call `start_counting` first"))?;
-            let counters = Vec::from_iter(bytes.as_chunks::<8>().0.iter().copied().map(u64::from_ne_bytes));
-            // Starting up allocates and copies. A build with another allocator would otherwise look perfect.
-            ensure!(
-                counters.len() == 4 && !counters.contains(&0),
-                "cannot count in process {pid}, because it does not use glibc's malloc and memcpy"
-            );
+            let counters = self.read_counters(*pid)?;
             totals[1..].iter_mut().zip(counters).for_each(|(total, count)| *total += count as f64);
         }
         Ok(totals)
+    }
+
+    /// Returns the four counters of a process's shards, followed by the three of its live heap.
+    fn read_counters(&self, pid: u32) -> Result<[i64; 7]> {
+        let bytes = std::fs::read(self.path(COUNTS_DIR).join(pid.to_string()))
+            .with_context(|| format!("process {pid} has no counters; call `start_counting` first"))?;
+        let counters = Vec::from_iter(bytes.as_chunks::<8>().0.iter().copied().map(i64::from_ne_bytes));
+        let counters = <[i64; 7]>::try_from(counters).ok().context("the counters have another layout")?;
+
+        // Starting up allocates and copies. A build with another allocator would otherwise look perfect.
+        ensure!(
+            !counters[..4].contains(&0),
+            "cannot count in process {pid}, because it does not use glibc's malloc and memcpy"
+        );
+        Ok(counters)
     }
 }

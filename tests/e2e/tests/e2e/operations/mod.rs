@@ -2,6 +2,7 @@
 
 mod addresses;
 mod bench;
+mod blockd_memory;
 pub mod certificates;
 mod command_line;
 mod declarative;
