@@ -374,13 +374,18 @@ async fn restore_settings(
     let plans =
         BTreeMap::from_iter(site.plans.iter().map(|(name, plan)| (name.clone(), without_hooks(plan))));
 
+    // A plan that exempts its guests needs a confirmation. The repository may be forged, so it gets one only while
+    // this cluster has no volume that could lose its protection.
+    let is_empty =
+        present.is_object() && present["volumes"].as_object().is_none_or(|volumes| volumes.is_empty());
+
     let sections =
         [("Class", "classes", &site.classes), ("Project", "projects", &projects), ("Plan", "plans", &plans)];
     for (noun, section, entries) in sections {
         for (name, entry) in entries {
             let result = match present[section].get(name) {
                 Some(_) => Ok("Already present".into()),
-                None => create(control, section, name, entry).await,
+                None => create(control, section, name, entry, is_empty && section == "plans").await,
             };
             results.push((format!("{noun} {name}"), result));
         }
@@ -398,10 +403,17 @@ fn without_hooks(plan: &Value) -> Value {
 }
 
 /// Creates one object. If this cluster lacks the drives that it names, it is created without its placement.
-async fn create(control: &Control, section: &str, name: &str, entry: &Value) -> Result<String> {
+async fn create(
+    control: &Control,
+    section: &str,
+    name: &str,
+    entry: &Value,
+    confirm: bool,
+) -> Result<String> {
     let apply = async |entry: &Value| {
         let file = json!({"schema": declarative::apply::SCHEMA, section: {name: entry}}).to_string();
-        declarative::apply::serve(control, v1::ApplyConfigRequest { file, ..Default::default() }).await
+        declarative::apply::serve(control, v1::ApplyConfigRequest { file, confirm, ..Default::default() })
+            .await
     };
     let Err(refusal) = apply(entry).await else { return Ok("Created".into()) };
 
