@@ -21,6 +21,8 @@ pub enum Release {
     Debian12WithLibguestfs,
     /// The base of Proxmox VE 9.
     Debian13,
+    /// The same with libvirt and QEMU.
+    Debian13WithLibvirt,
 }
 
 /// Returns the cache entry `name`, and first calls `create` unless the entry was completed with the same `recipe`.
@@ -55,6 +57,9 @@ pub(crate) fn root_file_system(release: Release) -> Result<PathBuf> {
             ",bubblewrap,libguestfs-perl,libguestfs-xfs,linux-image-cloud-amd64",
         ),
         Release::Debian13 => ("trixie", "trixie", ""),
+        Release::Debian13WithLibvirt => {
+            ("trixie-libvirt", "trixie", ",libvirt-daemon-system,qemu-system-x86")
+        }
     };
     let packages = format!("{HOST_PACKAGES}{more_packages}");
     cached(name, &packages, |dir| {

@@ -32,11 +32,13 @@
 
 mod ansible;
 mod cache;
+mod ceph;
 mod host;
 mod lab;
 
 pub use ansible::{Ansible, Play};
 pub use cache::{Release, ansible_program, cached, mirror};
+pub use ceph::Ceph;
 pub use host::Host;
 pub use lab::Lab;
 
