@@ -52,15 +52,29 @@ impl Image {
 
     /// Writes the initial RAM disk to the file `initrd` in `dir`.
     pub(crate) fn write_initrd(&self, dir: &Path) -> Result<()> {
+        self.write_initrd_with(dir, &PROGRAMS)
+    }
+
+    fn write_initrd_with(&self, dir: &Path, programs: &[(&str, &str)]) -> Result<()> {
         let tree = dir.join("initrd.d");
         Command::new("cp").arg("-r").arg(self.0.join("initrd")).arg(&tree).run()?;
-        for (name, script) in PROGRAMS {
+        for (name, script) in programs {
             fs::write(tree.join(name), script)?;
             fs::set_permissions(tree.join(name), fs::Permissions::from_mode(0o755))?;
         }
         let pack = "find . | cpio --quiet -o -H newc > ../initrd";
         Command::new("sh").current_dir(&tree).args(["-c", pack]).run().map(drop)
     }
+}
+
+/// Writes the files `vmlinuz` and `initrd` to `dir`, for a guest without a root disk that another program starts.
+///
+/// The guest runs the script `init` as process 1. It has only `/busybox`, and the drivers for virtio disks in `/modules`.
+pub fn write_busybox_guest(dir: &Path, init: &str) -> Result<()> {
+    prerequisites::require(&["cpio"])?;
+    let image = Image::cached()?;
+    fs::copy(image.kernel(), dir.join("vmlinuz"))?;
+    image.write_initrd_with(dir, &[("init", init)])
 }
 
 fn build(dir: &Path, components: &str, packages: &str, script: &str) -> Result<()> {

@@ -30,4 +30,5 @@
 mod image;
 mod vm;
 
-pub use vm::{Init, Machine, Reply, Vm};
+pub use image::write_busybox_guest;
+pub use vm::{Init, KERNEL_OPTIONS, Machine, Reply, Vm, require_ceph_clients};

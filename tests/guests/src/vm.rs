@@ -14,6 +14,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// The options for an emulated guest's kernel. The timer check fails at random on a busy host. The others only save time.
+pub const KERNEL_OPTIONS: &str =
+    "no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0";
+
 const QEMU: &str = "qemu-system-x86_64";
 /// Older versions lose memory pages when they migrate an emulated guest, and lack `reconnect-ms`.
 const MIN_QEMU_VERSION: u32 = 10;
@@ -113,9 +117,7 @@ impl Machine {
         // A vhost-user server needs shared memory.
         qemu.words(&format!("-object memory-backend-memfd,id=mem,size={}M,share=on", self.memory_mib));
         qemu.words("-machine q35,memory-backend=mem -initrd ../initrd -kernel").arg(self.image.kernel());
-        // The timer check fails at random on a busy host. The other options only save time.
-        let options = "no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0";
-        qemu.arg("-append").arg(format!("console=ttyS0 quiet {options} next={next}"));
+        qemu.arg("-append").arg(format!("console=ttyS0 quiet {KERNEL_OPTIONS} next={next}"));
         qemu.words("-serial file:console -serial unix:agent,server=on,wait=off");
         qemu.words("-qmp unix:qmp,server=on,wait=off");
         let scratch = self.disks.iter().map(|serial| (serial.as_str(), format!("{serial}.raw,format=raw")));
@@ -137,8 +139,7 @@ fn require_qemu() -> Result<()> {
         main\", and run `apt-get update && apt-get install -t bookworm-backports qemu-system-x86 qemu-utils`";
     let programs = [QEMU, "qemu-img", "cpio"];
     if let Some(packages) = prerequisites::missing_packages(&programs) {
-        let release = fs::read_to_string("/etc/debian_version").unwrap_or_default();
-        if release.starts_with("12.") {
+        if is_debian_12() {
             // Debian 12's own QEMU must not be installed, because it would replace a newer qemu-utils.
             let installed = install_from_backports(&packages);
             installed.with_context(|| format!("cannot install QEMU {MIN_QEMU_VERSION}. {REMEDY}"))?;
@@ -150,6 +151,23 @@ fn require_qemu() -> Result<()> {
     let major = version.split('.').next().and_then(|major| major.parse().ok());
     ensure!(major >= Some(MIN_QEMU_VERSION), "QEMU {version} is older than {MIN_QEMU_VERSION}. {REMEDY}");
     Ok(())
+}
+
+/// Installs the program `rbd` and QEMU's driver for Ceph, unless they are present.
+pub fn require_ceph_clients() -> Result<()> {
+    require_qemu()?;
+    let driver = format!("/usr/lib/{}-linux-gnu/qemu/block-rbd.so", std::env::consts::ARCH);
+    if Path::new(&driver).exists() && prerequisites::missing_packages(&["rbd"]).is_none() {
+        return Ok(());
+    }
+
+    // The driver must have the same version as QEMU.
+    let packages = "ceph-common qemu-block-extra";
+    if is_debian_12() { install_from_backports(packages) } else { prerequisites::apt_install(packages) }
+}
+
+fn is_debian_12() -> bool {
+    fs::read_to_string("/etc/debian_version").is_ok_and(|release| release.starts_with("12."))
 }
 
 /// Installs `packages` from Debian 12's backports, and adds that source first if the machine lacks it.

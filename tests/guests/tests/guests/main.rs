@@ -7,9 +7,12 @@
 
 #[path = "../../../../crates/addons/proxmox/tests/guests/adoption/mod.rs"]
 mod adoption;
+mod ceph;
 mod disks;
+mod guide;
 #[path = "../../../../crates/addons/devices/tests/guests/kernel_devices.rs"]
 mod kernel_devices;
+mod libvirt;
 #[path = "../../../../crates/addons/backup/tests/guests/nas.rs"]
 mod nas;
 #[path = "../../../../crates/addons/proxmox/tests/guests/devices.rs"]
