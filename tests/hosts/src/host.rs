@@ -192,7 +192,12 @@ impl<'lab> Host<'lab> {
 
     /// Fails unless the package under test is installed, and metad, blockd and the backup daemon run its files.
     pub fn check_upgraded(&self) -> Result<()> {
-        let version = Command::new("dpkg-deb").arg("--field").arg(crate::package()?).arg("Version").run()?;
+        self.check_runs(&crate::package()?)
+    }
+
+    /// Like [`Host::check_upgraded`], for another file of the package `blockd`.
+    pub fn check_runs(&self, package: &Path) -> Result<()> {
+        let version = Command::new("dpkg-deb").arg("--field").arg(package).arg("Version").run()?;
         self.sh(&format!("[ $(dpkg-query -W -f '${{Version}}' blockd) = {} ]", version.trim()))
             .with_context(|| format!("{} has another package", self.name()))?;
         // dpkg replaces a file even if its contents are the same, so a daemon that was not restarted has another inode.

@@ -23,7 +23,8 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_SHARE_PACKAGE`, `BLOCKD_FILES_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and the one that upgrades start from. `cargo xtask verify` builds them. |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_SHARE_PACKAGE`, `BLOCKD_FILES_PACKAGE` | The packages to test. `cargo xtask verify` builds them. |
+//! | `BLOCKD_PREVIOUS_PACKAGE`, `BLOCKD_PREVIOUS_PVE_PACKAGE`, `BLOCKD_PREVIOUS_SHARE_PACKAGE` | The packages of the previous release, which upgrades start from. |
 //! | `BLOCKD_RELEASE` | The output of `cargo xtask release`. `cargo xtask verify` builds a draft. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
@@ -65,9 +66,19 @@ pub fn files_package() -> Result<PathBuf> {
     path_in("BLOCKD_FILES_PACKAGE")
 }
 
-/// Returns the path of the package that upgrades start from. Unless it is an earlier release, it has the same programs.
+/// Returns the path of the previous release's package `blockd`, which upgrades start from.
 pub fn previous_package() -> Result<PathBuf> {
     path_in("BLOCKD_PREVIOUS_PACKAGE")
+}
+
+/// Returns the path of the previous release's package `blockd-pve`.
+pub fn previous_proxmox_package() -> Result<PathBuf> {
+    path_in("BLOCKD_PREVIOUS_PVE_PACKAGE")
+}
+
+/// Returns the path of the previous release's package `blockd-share`.
+pub fn previous_share_package() -> Result<PathBuf> {
+    path_in("BLOCKD_PREVIOUS_SHARE_PACKAGE")
 }
 
 /// Returns the directory of the release under test, which contains `files` and `site`.

@@ -28,8 +28,13 @@ pub struct Guest<'a> {
 impl<'a> Guest<'a> {
     /// Creates a volume and starts writing to it. A host can have one guest.
     pub fn start(host: &'a Host<'a>) -> Result<Guest<'a>> {
+        Guest::start_with(host, "")
+    }
+
+    /// Like [`Guest::start`], with further options of `volume create`.
+    pub fn start_with(host: &'a Host<'a>, options: &str) -> Result<Guest<'a>> {
         let volume = format!("guest-{}", host.name());
-        host.sh(&format!("blockctl volume create {volume} --size 64MiB"))?;
+        host.sh(&format!("blockctl volume create {volume} --size 64MiB {options}"))?;
         start_qemu(host, &volume, "x-iops-total=50")?;
         host.sh("touch /root/load.log
             systemd-run --unit load blockctl load 'nbd+unix:///?socket=/run/guest.sock' --yes --depth 2 --secs 2h \

@@ -7,7 +7,7 @@ use e2e::{Json, Run, eventually};
 use hosts::{Ansible, Host, Lab, Release};
 use serde_json::{Value, json};
 
-const SETUP: &str = "proxmox setup --packages /srv/blockd.deb /srv/blockd-pve.deb";
+pub const SETUP: &str = "proxmox setup --packages /srv/blockd.deb /srv/blockd-pve.deb";
 const LVM_FILTER: &str = "/usr/libexec/blockd-pve/lvm-filter";
 
 /// Gives a host the files and programs of a Proxmox VE node. The wrapper of ssh records its command lines.
@@ -44,7 +44,7 @@ const REPOSITORY: &str = r#"
     apt-get update"#;
 
 /// Boots a node with an unused disk and a second disk, whose serial number is the same on all nodes but the third.
-fn boot_node(lab: &Lab, number: u8) -> Result<Host<'_>> {
+pub fn boot_node(lab: &Lab, number: u8) -> Result<Host<'_>> {
     let mut host = lab.host(number, if number == 2 { Release::Debian13 } else { Release::Debian12 })?;
     host.add_drive(&serial(&host))?;
     host.add_drive(if number == 3 { "GUEST" } else { "LUN" })?;
@@ -57,7 +57,7 @@ fn boot_node(lab: &Lab, number: u8) -> Result<Host<'_>> {
 }
 
 /// Makes the hosts a Proxmox VE cluster whose firewall is enabled.
-fn form_proxmox_cluster(hosts: &[Host]) -> Result<()> {
+pub fn form_proxmox_cluster(hosts: &[Host]) -> Result<()> {
     let nodes =
         Value::from_iter(hosts.iter().map(|host| (host.name(), json!({"online": 1, "ip": host.address()}))));
     for host in hosts {
@@ -86,7 +86,7 @@ fn fails_with(host: &Host, script: &str, phrase: &str) -> Result<()> {
 }
 
 /// The stand-ins have none of Proxmox's modules. Waits until the health says so, and deletes the check's result.
-fn dismiss_incompatibility(hosts: &[Host]) -> Result<()> {
+pub fn dismiss_incompatibility(hosts: &[Host]) -> Result<()> {
     let names = Vec::from_iter(hosts.iter().map(Host::name)).join(", ");
     let expected = format!("on {names}, blockd may be unable to provide its storages");
     eventually(120, || {

@@ -1,4 +1,7 @@
-//! Upgrades of three nodes and a witness, from the previous package to the current one.
+//! Upgrades of three nodes and a witness, from the previous release to the current package.
+
+mod proxmox;
+mod site;
 
 use crate::dashboard::page::Page;
 use crate::dashboard::{PASSWORD, accept_invitation};
@@ -9,7 +12,7 @@ use e2e::webdriver::ENTER;
 use e2e::{Json, Run, eventually, prerequisites};
 use hosts::{Host, Lab};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const NODES: usize = 3;
@@ -55,6 +58,15 @@ fn publish(lab: &Lab, package: &Path) -> Result<()> {
     shell.args(["-ec", script]).arg(package).run().map(drop)
 }
 
+/// Returns the current package with a higher version. Only an upgrade to it runs the current code from start to end.
+fn next_package(lab: &Lab) -> Result<PathBuf> {
+    let script = "dpkg-deb --raw-extract \"$0\" next
+        sed -i 's/^Version: .*/&+next/' next/DEBIAN/control
+        dpkg-deb -Znone --build next next.deb";
+    Command::new("sh").current_dir(lab.path("")).args(["-ec", script]).arg(hosts::package()?).run()?;
+    Ok(lab.path("next.deb"))
+}
+
 fn set_source(host: &Host, options: &str) -> Result<()> {
     host.sh(&format!("echo 'deb [{options}] file:/mnt/apt ./' > /etc/apt/sources.list.d/blockd.list"))
         .map(drop)
@@ -68,22 +80,21 @@ fn installations(hosts: &[Host]) -> Result<Vec<String>> {
         .collect()
 }
 
-fn wait_until_upgraded(hosts: &[Host]) -> Result<()> {
+fn wait_until_upgraded(hosts: &[Host], package: &Path) -> Result<()> {
     eventually(900, || {
-        hosts[..NODES].iter().try_for_each(Host::check_upgraded)?;
+        hosts[..NODES].iter().try_for_each(|host| host.check_runs(package))?;
         ensure!(hosts[NODES].sh("dpkg-query -W blockd")? == hosts[0].sh("dpkg-query -W blockd")?);
         hosts[NODES].sh("[ /proc/$(systemctl show --value --property MainPID metad)/exe -ef /usr/bin/metad ]")
     })?;
     wait_for_cluster(&hosts[0], 3, 3, 3)
 }
 
-fn check_untrusted_sources(lab: &Lab, hosts: &[Host]) -> Result<()> {
+fn check_untrusted_sources(lab: &Lab, hosts: &[Host], package: &Path) -> Result<()> {
     let before = installations(hosts)?;
     let fails_with = |reason: &str| {
         hosts[0].shell("blockctl cluster upgrade --yes").outcome()?.error_code("E3152")?.mentions(&[reason])
     };
-    hosts.iter().try_for_each(|host| set_source(host, SIGNED))?;
-    publish(lab, &hosts::package()?)?;
+    publish(lab, package)?;
     // The other hosts may still be fetching when a job fails, and the next job cannot start until they have finished.
     set_source(&hosts[NODES], &format!("{SIGNED} trusted=yes"))?;
     eventually(120, || fails_with("no option trusted"))?;
@@ -102,9 +113,18 @@ fn check_untrusted_sources(lab: &Lab, hosts: &[Host]) -> Result<()> {
 fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() -> Result<()> {
     prerequisites::require(&["apt-ftparchive", "chromedriver", "chromium", "curl", "gpg", "npm"])?;
     with_cluster(|lab, hosts| {
-        check_untrusted_sources(lab, hosts)?;
-        publish(lab, &hosts::package()?)?;
         let guests = hosts[..NODES].iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
+        hosts.iter().try_for_each(|host| set_source(host, SIGNED))?;
+
+        // The previous release starts this job, and the current one finishes it.
+        publish(lab, &hosts::package()?)?;
+        eventually(120, || hosts[0].sh("blockctl cluster upgrade --dry-run"))?;
+        hosts[0].sh("timeout 900 blockctl cluster upgrade --yes")?;
+        wait_until_upgraded(hosts, &hosts::package()?)?;
+
+        let next = next_package(lab)?;
+        check_untrusted_sources(lab, hosts, &next)?;
+        publish(lab, &next)?;
         eventually(120, || hosts[0].sh("blockctl cluster upgrade --dry-run"))?;
 
         let page = Page::start(lab)?;
@@ -120,8 +140,10 @@ fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() ->
         page.fill(&[("confirm", "upgrade")])?;
         page.inspect("dialog-upgrade")?;
         page.submit("continues if you close")?;
-        wait_until_upgraded(hosts)?;
-        eventually(120, || hosts[0].sh("blockctl events | grep 'upgrade cluster) has ended: done'"))?;
+        wait_until_upgraded(hosts, &next)?;
+        eventually(120, || {
+            hosts[0].sh("[ $(blockctl events | grep -c 'upgrade cluster) has ended: done') = 2 ]")
+        })?;
         guests.into_iter().try_for_each(|guest| guest.finish().map(drop))?;
         page.browser.open(&site)?;
         page.browser.fill("//input[@name='name']", "ann")?;
@@ -130,8 +152,10 @@ fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() ->
         page.tour("upgraded", "hosts jobs")?;
 
         let before = installations(hosts)?;
-        publish(lab, &hosts::previous_package()?)?;
-        let pin = "Package: blockd\nPin: version *~previous\nPin-Priority: 1001";
+        // The older package supports the cluster's feature level, so only its version can keep it out.
+        publish(lab, &hosts::package()?)?;
+        let version = Command::new("dpkg-deb").arg("--field").arg(hosts::package()?).arg("Version").run()?;
+        let pin = format!("Package: blockd\nPin: version {}\nPin-Priority: 1001", version.trim());
         for host in hosts {
             host.sh(&format!("echo '{pin}' > /etc/apt/preferences"))?;
         }
@@ -159,7 +183,7 @@ fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> 
         })?;
         ensure!(hosts[..NODES].iter().all(|host| host.check_upgraded().is_err()), "apt has restarted a host");
         hosts[0].sh("blockctl host maintenance off")?;
-        wait_until_upgraded(hosts)?;
+        wait_until_upgraded(hosts, &hosts::package()?)?;
         eventually(120, || hosts[0].sh("blockctl events | grep 'restart host node04) has ended: done'"))?;
         guests.into_iter().try_for_each(|guest| guest.finish().map(drop))?;
 
@@ -181,11 +205,11 @@ fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> 
         hosts[0].sh("dpkg --install /tmp/same.deb; test -e /run/blockd-upgrade/pending-blockd")?;
         hosts[0].sh("systemctl try-restart metad blockd; ! ls /run/blockd-upgrade/pending-*")?;
         hosts[1..].iter().try_for_each(|host| host.sh("systemctl start metad").map(drop))?;
-        wait_until_upgraded(hosts)
+        wait_until_upgraded(hosts, &hosts::package()?)
     })
 }
 
-/// With the package of version 0.3.0, each step changes the daemons' users and the owners of their files.
+/// Version 0.3.0 runs as root, so each step changes the daemons' users and the owners of their files.
 #[test]
 #[ignore = "boots hosts"]
 fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
@@ -207,7 +231,6 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
         let users = || {
             host.sh("for unit in metad blockd blockd-backup; do stat -c %U /proc/$(systemctl show --value -p MainPID $unit); done")
         };
-        let previous_users = users()?;
         let own_users = "blockd-meta\nblockd-node\nblockd-backup";
         let restart = |expected_users: &str| {
             host.sh("systemctl restart metad blockd; systemctl start blockd-backup")?;
@@ -240,7 +263,7 @@ fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
 
         host.sh("dpkg --install /root/old.deb")?;
         check_running(9)?;
-        restart(&previous_users)?;
+        restart("root\nroot\nroot")?;
         host.sh("dpkg --install /root/new.deb; ! ls /etc/systemd/system/*/owned-by-root.conf")?;
         check_running(10)?;
         restart(own_users)?;

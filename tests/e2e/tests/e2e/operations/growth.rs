@@ -16,7 +16,7 @@ fn one_node() -> Result<(Cluster, String)> {
 }
 
 /// Grows the drive until it is up and uses all of its device of `size` bytes, and returns its description.
-pub fn grow_to(cluster: &Cluster, id: &str, size: u64) -> Result<Value> {
+fn grow_to(cluster: &Cluster, id: &str, size: u64) -> Result<Value> {
     eventually(60, || {
         let capacity = cluster.json(&format!("drive grow {id}"))?.uint("capacity_bytes")?;
         let drive = cluster.json(&format!("drive show {id}"))?;

@@ -1,4 +1,4 @@
-//! The playbook `upgrade`, between two packages of the current programs.
+//! The playbook `upgrade`, from the previous release to the current package.
 
 use super::{inventory, names};
 use crate::guest::Guest;
