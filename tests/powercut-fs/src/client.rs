@@ -47,6 +47,12 @@ impl Disk {
         self.folder.join("d")
     }
 
+    /// Returns the ID of the file system's process.
+    #[allow(dead_code, reason = "not every test that includes this file changes the process's priority")]
+    pub fn process_id(&self) -> u32 {
+        self.child.id()
+    }
+
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
         self.responses.read_line(&mut line)?;
@@ -103,8 +109,19 @@ impl Disk {
     }
 
     /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.
+    #[allow(dead_code, reason = "a test with a loop device keeps its file open instead")]
     pub fn off(&mut self) -> Result<[u64; 3]> {
-        let response = self.request("off")?;
+        self.cut_power("off")
+    }
+
+    /// Like [`Disk::off`], but the open files work again after [`Disk::on`].
+    #[allow(dead_code, reason = "not every test that includes this file has a loop device")]
+    pub fn off_keeping_files(&mut self) -> Result<[u64; 3]> {
+        self.cut_power("off-keeping-files")
+    }
+
+    fn cut_power(&mut self, command: &str) -> Result<[u64; 3]> {
+        let response = self.request(command)?;
         let numbers: Vec<u64> = response.split(' ').filter_map(|n| n.parse().ok()).collect();
         numbers.try_into().map_err(|_| anyhow::anyhow!("unexpected response to a power cut: {response:?}"))
     }

@@ -77,8 +77,13 @@ impl Drive {
 
     /// Reverts a random part of the unflushed data and closes all files. All I/O fails until `power_on`.
     pub fn power_off(&mut self) -> io::Result<PowerCut> {
-        self.off = true;
         self.open.clear();
+        self.power_off_keeping_files()
+    }
+
+    /// Like `power_off`, but the open files work again after `power_on`. A loop device cannot reopen its file.
+    pub fn power_off_keeping_files(&mut self) -> io::Result<PowerCut> {
+        self.off = true;
         if let Some(cache) = &mut self.lying_cache {
             let (cut, patches) = cache.cut_power(Instant::now(), &mut self.rng);
             for patch in patches {

@@ -1,12 +1,14 @@
-//! The faults of a disk that has power: slow, hanging and failing requests, and wrong data.
+//! The faults of a disk that has power: slow, hanging and failing requests, bad sectors, and wrong data.
 
+use crate::drive::SECTOR;
 use anyhow::{Context, Result, bail};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::time::Duration;
 
 /// The distance between two corrupted bytes, so that each block with a checksum has one.
 const BLOCK: usize = 4096;
+const SECTOR_BYTES: u64 = SECTOR as u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Operation {
@@ -27,6 +29,8 @@ enum Effect {
 #[derive(Default)]
 pub struct Faults {
     effects: HashMap<Operation, Effect>,
+    /// The numbers of the sectors that cannot be read, in whichever file.
+    bad_sectors: BTreeSet<u64>,
     /// The responses that wait for the repair.
     hanging: Vec<Box<dyn FnOnce() + Send>>,
 }
@@ -34,6 +38,13 @@ pub struct Faults {
 impl Faults {
     /// Adds a fault such as `write,flush 100ms`. It replaces earlier faults of the same operations.
     pub fn add(&mut self, fault: &str) -> Result<()> {
+        if let Some(offsets) = fault.strip_prefix("bad-sectors ") {
+            for offset in offsets.split(' ') {
+                self.bad_sectors.insert(offset.parse::<u64>()? / SECTOR_BYTES);
+            }
+            return Ok(());
+        }
+
         let (operations, effect) = fault.split_once(' ').context("expected operations and an effect")?;
         let effect = match effect {
             "hang" => Effect::Hang,
@@ -59,6 +70,7 @@ impl Faults {
     /// Ends all faults, and completes the requests that hang.
     pub fn repair(&mut self) {
         self.effects.clear();
+        self.bad_sectors.clear();
         self.hanging.drain(..).for_each(|respond| respond());
     }
 
@@ -70,6 +82,21 @@ impl Faults {
             _ => return Ok(()),
         }
         Err(rustix::io::Errno::IO.into())
+    }
+
+    /// Returns `EIO` if a read of `len` bytes at `offset` touches a bad sector.
+    pub fn check_sectors(&self, offset: u64, len: u64) -> io::Result<()> {
+        let sectors = offset / SECTOR_BYTES..(offset + len).div_ceil(SECTOR_BYTES);
+        if self.bad_sectors.range(sectors).next().is_some() {
+            return Err(rustix::io::Errno::IO.into());
+        }
+        Ok(())
+    }
+
+    /// Heals the bad sectors that a write or a discard has replaced as a whole, as a drive remaps them.
+    pub fn heal_sectors(&mut self, offset: u64, len: u64) {
+        let sectors = offset.div_ceil(SECTOR_BYTES)..(offset + len) / SECTOR_BYTES;
+        self.bad_sectors.retain(|sector| !sectors.contains(sector));
     }
 
     /// Returns the data that a read of `bytes` delivers.
@@ -111,6 +138,20 @@ mod tests {
         assert!(completed.try_iter().eq([Operation::Read]));
         faults.repair();
         assert!(completed.try_iter().eq([Operation::Write, Operation::Flush]));
+    }
+
+    #[test]
+    fn a_bad_sector_fails_reads_until_all_of_it_is_rewritten() {
+        let mut faults = Faults::default();
+        faults.add("bad-sectors 4096 16384").unwrap();
+        assert!(faults.check_sectors(0, 4096).is_ok());
+        assert!(faults.check_sectors(0, 4097).is_err());
+
+        faults.heal_sectors(4096, 511);
+        assert!(faults.check_sectors(4096, 512).is_err());
+        faults.heal_sectors(4096, 512);
+        assert!(faults.check_sectors(0, 16384).is_ok());
+        assert!(faults.check_sectors(16384, 512).is_err());
     }
 
     #[test]

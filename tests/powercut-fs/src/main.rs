@@ -8,9 +8,11 @@
 //! | --- | --- | --- |
 //! | `hold` | flushes block until the power cut | `held` |
 //! | `OPERATIONS EFFECT` | starts a fault, such as `write,flush 100ms` | `injected` |
+//! | `bad-sectors OFFSET...` | the sectors at these byte offsets of every file fail reads until they are rewritten | `injected` |
 //! | `repair` | ends all such faults | `repaired` |
 //! | `ignore-flushes DELAY LOSS` | flushes do nothing from now on, and a write is durable after `DELAY`, such as `1000ms` | `ignoring` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
+//! | `off-keeping-files` | the same, but open files work again after `on`, as a loop device needs | the same |
 //! | `on` | restores the power | `on` |
 //!
 //! The operations are `read`, `write` and `flush`. The effect is a delay, `hang`, `fail`, `fail-once` or, for reads,
@@ -66,6 +68,11 @@ fn main() -> Result<()> {
             }
             "off" => {
                 let cut = disk.drive().power_off()?;
+                disk.release();
+                println!("{cut}");
+            }
+            "off-keeping-files" => {
+                let cut = disk.drive().power_off_keeping_files()?;
                 disk.release();
                 println!("{cut}");
             }

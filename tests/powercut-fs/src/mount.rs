@@ -250,6 +250,9 @@ impl Filesystem for Disk {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        if let Err(e) = self.faults().check_sectors(offset, size.into()) {
+            return reply.error(Errno::from(e));
+        }
         match self.attempt(Operation::Read, |d| read(d.file(handle.0)?, offset, size as usize)) {
             Ok(bytes) => {
                 let bytes = self.faults().distort(bytes);
@@ -276,7 +279,10 @@ impl Filesystem for Disk {
         };
         let len = u32::try_from(data.len()).unwrap_or(0);
         match self.attempt(Operation::Write, write) {
-            Ok(()) => self.faults().complete(Operation::Write, move || reply.written(len)),
+            Ok(()) => {
+                self.faults().heal_sectors(offset, len.into());
+                self.faults().complete(Operation::Write, move || reply.written(len));
+            }
             Err(e) => reply.error(Errno::from(e)),
         }
     }
@@ -320,7 +326,11 @@ impl Filesystem for Disk {
         reply: ReplyEmpty,
     ) {
         let mode = FallocateFlags::from_bits_retain(mode.bits().cast_unsigned());
-        reply_empty(reply, self.with(|d| d.allocate(handle.0, mode, offset, length)));
+        let result = self.with(|d| d.allocate(handle.0, mode, offset, length));
+        if result.is_ok() && mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
+            self.faults().heal_sectors(offset, length);
+        }
+        reply_empty(reply, result);
     }
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let list = |d: &mut Drive| {
