@@ -1,5 +1,6 @@
 //! One container that boots like a machine.
 
+use crate::power::VolatileDisk;
 use crate::{Lab, Release, cache};
 use anyhow::{Context, Result, ensure};
 use e2e::files::LoopDevice;
@@ -8,10 +9,15 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// The size of a drive in bytes. Its file is sparse.
 const DRIVE_SIZE: u64 = 2 << 30;
+/// The size of the sparse disk for `/var/lib` in bytes.
+const STATE_DISK_SIZE: u64 = 4 << 30;
 const BOOT_TIMEOUT_SECS: u64 = 180;
+/// For how long before a power cut the disks complete no flush. Otherwise a cut would often find nothing to lose.
+const LAST_FLUSH_DELAY: Duration = Duration::from_millis(500);
 
 /// Stands in for a network manager. Like one, it takes the link down when the host shuts down.
 const NETWORK_UNIT: &str = "[Unit]
@@ -29,11 +35,20 @@ ExecStop=ip link set host0 down
 WantedBy=multi-user.target
 ";
 
+/// The disks that a power cut affects.
+struct VolatileDisks {
+    drive: VolatileDisk,
+    /// Holds `/var/lib` on ext4, and so the state of all daemons.
+    state: VolatileDisk,
+}
+
 /// A Debian host. Its files survive [`Host::kill`] and [`Host::boot`].
 pub struct Host<'lab> {
     lab: &'lab Lab,
     number: u8,
     drives: Vec<LoopDevice>,
+    volatile: Option<VolatileDisks>,
+    boots: u32,
     /// The options of systemd-nspawn for the shared directories.
     shares: Vec<String>,
     nspawn: Option<Process>,
@@ -43,8 +58,16 @@ pub struct Host<'lab> {
 
 impl<'lab> Host<'lab> {
     pub(crate) fn new(lab: &'lab Lab, number: u8, release: Release) -> Result<Host<'lab>> {
-        let host =
-            Host { lab, number, drives: Vec::new(), shares: Vec::new(), nspawn: None, init: String::new() };
+        let host = Host {
+            lab,
+            number,
+            drives: Vec::new(),
+            volatile: None,
+            boots: 0,
+            shares: Vec::new(),
+            nspawn: None,
+            init: String::new(),
+        };
         fs::create_dir(host.dir())?;
         let script = r#"
             cd "$1"
@@ -90,6 +113,36 @@ impl<'lab> Host<'lab> {
         Ok(path)
     }
 
+    /// Like [`Host::add_drive`], but the drive can have bad sectors, and [`Host::cut_power`] loses its unflushed writes.
+    /// `/var/lib` moves to a second such disk. Call this once, before the first boot. `seed` selects the lost pages.
+    pub fn add_volatile_disks(&mut self, serial: &str, seed: u64) -> Result<()> {
+        ensure!(self.boots == 0 && self.volatile.is_none(), "{} has booted or has such disks", self.name());
+        let drive = VolatileDisk::new(&self.dir().join("drive"), serial, DRIVE_SIZE, seed)?;
+        let state = VolatileDisk::new(&self.dir().join("state"), "var-lib", STATE_DISK_SIZE, !seed)?;
+
+        let mut format = self.lab.command("mke2fs");
+        format.words("-q -t ext4 -b 4096 -E lazy_journal_init -d").arg(self.dir().join("root/var/lib"));
+        format.arg(&state.device.path).run()?;
+        self.volatile = Some(VolatileDisks { drive, state });
+        Ok(())
+    }
+
+    fn volatile_disks(&mut self) -> Result<&mut VolatileDisks> {
+        self.volatile.as_mut().context("the host has no volatile disks")
+    }
+
+    /// Returns the files with the contents of the volatile drive and of the disk for `/var/lib`, or fails without those.
+    pub fn volatile_files(&self) -> Result<[&Path; 2]> {
+        let disks = self.volatile.as_ref().context("the host has no volatile disks")?;
+        Ok([&disks.drive.file, &disks.state.file])
+    }
+
+    /// Makes the sectors at these byte offsets of the volatile drive fail reads with `EIO`, until they are rewritten.
+    pub fn add_bad_sectors(&mut self, offsets: &[u64]) -> Result<()> {
+        let offsets = Vec::from_iter(offsets.iter().map(u64::to_string)).join(" ");
+        self.volatile_disks()?.drive.file_system.inject(&format!("bad-sectors {offsets}"))
+    }
+
     /// Mounts a directory of this machine at `mount_point` from the next boot on, like a network file system.
     pub fn share(&mut self, dir: &Path, mount_point: &str) {
         self.shares.push(format!("--bind={}:{mount_point}", dir.display()));
@@ -97,30 +150,51 @@ impl<'lab> Host<'lab> {
 
     /// Returns the paths of the drives.
     pub fn drives(&self) -> Vec<&str> {
-        self.drives.iter().map(|drive| drive.path.as_str()).collect()
+        let volatile = self.volatile.iter().map(|disks| &disks.drive.device);
+        volatile.chain(&self.drives).map(|drive| drive.path.as_str()).collect()
     }
 
     /// Boots the host and waits until systemd has finished starting its units.
     pub fn boot(&mut self) -> Result<()> {
+        self.switch_on()?;
+        self.wait_until_booted()
+    }
+
+    /// Begins to boot the host. It accepts commands after [`Host::wait_until_booted`].
+    pub fn switch_on(&mut self) -> Result<()> {
         ensure!(self.nspawn.is_none(), "{} is already running", self.name());
         // systemd-nspawn manages the cgroup in which it is started, so each host needs its own.
         let script = r#"
-            cgroup=$1 console=$2; shift 2
+            cgroup=$1 dir=$2 state_disk=$3; shift 3
+            [ -z "$state_disk" ] || mount "$state_disk" "$dir/root/var/lib"
             [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete
             mkdir -p "$cgroup"
             echo 0 > "$cgroup/cgroup.procs"
-            exec systemd-nspawn "$@" >> "$console" 2>&1"#;
-        let mut nspawn = self.lab.command("sh");
-        nspawn.args(["-ec", script, "sh", &self.cgroup()]).arg(self.dir().join("console"));
+            exec systemd-nspawn "$@" >> "$dir/console" 2>&1"#;
+        // With its own mount namespace, the host takes the file system of its state with it when it stops.
+        let mut nspawn = self.lab.command("unshare");
+        nspawn.args(["--mount", "sh", "-ec", script, "sh", &self.cgroup()]).arg(self.dir());
+        nspawn.arg(self.volatile.as_ref().map_or("", |disks| &disks.state.device.path));
         nspawn.words("--boot --register=no --keep-unit --link-journal=no --resolv-conf=off --timezone=off");
         nspawn.words("--capability=CAP_IPC_LOCK --network-bridge=lab --machine").arg(self.name());
         // nfs-ganesha resolves its file handles with this call.
         nspawn.arg("--system-call-filter=open_by_handle_at");
         nspawn.arg("--directory").arg(self.dir().join("root"));
-        nspawn.args(self.drives.iter().map(|drive| format!("--bind={}", drive.path)));
+        nspawn.args(self.drives().iter().map(|drive| format!("--bind={drive}")));
         nspawn.args(&self.shares);
-        self.nspawn = Some(nspawn.start()?);
 
+        self.boots += 1;
+        if self.volatile.is_some() {
+            // A new boot ID tells blockd that the machine was off. On Debian 12, a service with its own /proc does not
+            // see the ID that systemd-nspawn has made up.
+            nspawn.arg(format!("systemd.setenv=BLOCKD_TEST_BOOT_ID={:016x}{:016x}", self.number, self.boots));
+        }
+        self.nspawn = Some(nspawn.start()?);
+        Ok(())
+    }
+
+    /// Waits until systemd has finished starting its units.
+    pub fn wait_until_booted(&mut self) -> Result<()> {
         let booted = eventually(BOOT_TIMEOUT_SECS, || {
             let procs = format!("{}/payload/init.scope/cgroup.procs", self.cgroup());
             let procs = self.lab.command("cat").arg(procs).run()?;
@@ -142,8 +216,31 @@ impl<'lab> Host<'lab> {
 
     /// Kills all processes of the host at once. Unlike a power failure, this loses no cached writes.
     pub fn kill(&mut self) -> Result<()> {
-        self.lab.command("sh").args(["-c", &format!("kill -KILL {}", self.init)]).run()?;
+        let kill = format!("echo 1 > {}/payload/cgroup.kill", self.cgroup());
+        self.lab.command("sh").args(["-ec", &kill]).run()?;
         self.wait_until_off()
+    }
+
+    /// Cuts the power of a host with [volatile disks](Host::add_volatile_disks), which can then boot again. The host
+    /// falls silent and closes no connection. Returns the number of pages that its drive and its state have lost or torn.
+    pub fn cut_power(&mut self) -> Result<[u64; 2]> {
+        let disks = self.volatile_disks()?;
+        disks.drive.file_system.hold()?;
+        disks.state.file_system.hold()?;
+        std::thread::sleep(LAST_FLUSH_DELAY);
+
+        // No process may see its disks fail, and no peer may see the connections close.
+        let silence =
+            format!("echo 1 > {}/payload/cgroup.freeze; ip link set vb-{} down", self.cgroup(), self.name());
+        self.lab.command("sh").args(["-ec", &silence]).run()?;
+        let disks = self.volatile_disks()?;
+        let damaged_pages = [disks.drive.cut_power()?, disks.state.cut_power()?];
+        self.kill()?;
+
+        let disks = self.volatile_disks()?;
+        disks.drive.restore_power()?;
+        disks.state.restore_power()?;
+        Ok(damaged_pages)
     }
 
     /// Shuts the host down in an orderly way.

@@ -36,6 +36,7 @@ mod cache;
 mod ceph;
 mod host;
 mod lab;
+mod power;
 
 pub use ansible::{Ansible, Play};
 pub use cache::{Release, ansible_program, cached, mirror};
