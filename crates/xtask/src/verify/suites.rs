@@ -321,7 +321,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "soak",
-        description: "Seven booted hosts with guests, backups and an upgrade, under a fault every minute",
+        description: "Seven booted hosts with guests, backups and an upgrade, under faults, power cuts and a faulty repository",
         needs_root: true,
         needs: &[Need::Programs, Need::Package, Need::PreviousPackages],
         queue: Queue::Exclusive,

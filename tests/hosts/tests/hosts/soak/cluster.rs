@@ -1,10 +1,12 @@
 //! Sets up and upgrades the cluster.
 
 use super::evidence::{self, note};
+use super::{repository, share};
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, Run, eventually};
 use hosts::{Host, Lab, Release};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::time::Duration;
@@ -32,17 +34,17 @@ pub fn patiently<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     eventually(300, || attempt().inspect_err(|_| std::thread::sleep(Duration::from_secs(1))))
 }
 
-pub fn boot(lab: &Lab) -> Result<Vec<Host<'_>>> {
-    fs::create_dir(lab.path("nas"))?;
+pub fn boot(lab: &Lab, seed: u64) -> Result<Vec<Host<'_>>> {
+    repository::create_storage(lab)?;
     let mut hosts = Vec::new();
     for number in 1..=u8::try_from(HOSTS)? {
-        let mut host = if super::share::SERVERS.contains(&usize::from(number - 1)) {
-            let mut host = lab.host(number, Release::Debian12WithNfsServer)?;
-            host.add_drive(&crate::serial(&host))?;
-            host
-        } else {
-            crate::prepare(lab, number)?
+        let release = match usize::from(number - 1) {
+            1 => Release::Debian13,
+            index if share::SERVERS.contains(&index) => Release::Debian12WithNfsServer,
+            _ => Release::Debian12,
         };
+        let mut host = lab.host(number, release)?;
+        host.add_volatile_disks(&crate::serial(&host), seed ^ u64::from(number))?;
         let journal = evidence::journal_dir(&host);
         fs::create_dir_all(&journal)?;
         host.share(&journal, "/var/log/journal");
@@ -102,7 +104,7 @@ pub fn set_plans(admin: &Host) -> Result<()> {
     ctl(admin, "repository add nas /nas/repository")?;
     let snapshots = "--snapshots '* * * * *' --keep-snapshots last=2";
     ctl(admin, &format!("plan set local --for guest:plain --for guest:clone --for guest:pair {snapshots}"))?;
-    let backups = "--backups '*/2 * * * *' --keep-backups last=2";
+    let backups = "--backups '* * * * *' --keep-backups last=2";
     ctl(admin, &format!("plan set full --for guest:secret --for guest:db {snapshots} {backups}"))?;
     ctl(admin, "backup create --plan full").map(drop)
 }
@@ -146,6 +148,8 @@ pub fn wait_for_recovery(admin: &Host) -> Result<()> {
         areas.iter().any(|area| code.starts_with(area))
             && !code.contains("_SLOW")
             && code != "HOST_CHECK_FAILED"
+            // This warning outlasts the repair. `acknowledge_drive_errors` checks it.
+            && code != "DRIVE_ERRORS"
             && code != "HOST_OVERLOADED"
     };
     // The leader learns of a fault from heartbeats, so a single good answer may be older than the fault.
@@ -160,6 +164,27 @@ pub fn wait_for_recovery(admin: &Host) -> Result<()> {
         ensure!(good_answers >= 3, "the cluster has not recovered: {status}");
         Ok(())
     })
+}
+
+/// Waits until the only warnings are those about the past errors of the drives on the `damaged` hosts, and clears them.
+///
+/// blockd keeps that warning until an administrator has judged the drive. Clearing it repairs nothing.
+pub fn acknowledge_drive_errors(admin: &Host, damaged: &BTreeSet<String>) -> Result<()> {
+    patiently(|| {
+        let status = ctl(admin, "status")?;
+        let is_healed = status.strings("checks", "code")?.iter().all(|code| code == "DRIVE_ERRORS");
+        ensure!(is_healed, "the cluster has not healed by itself: {}", status["checks"]);
+        Ok(())
+    })?;
+
+    let drives = ctl(admin, "drive list")?;
+    let mut blamed = BTreeSet::new();
+    for drive in drives.list("drives")?.iter().filter(|drive| !drive["errors"].is_null()) {
+        blamed.insert(drive.string("node")?.to_owned());
+        ctl(admin, &format!("drive clear {}", drive.string("id")?))?;
+    }
+    ensure!(blamed == *damaged, "exactly the drives of {damaged:?} should have errors: {drives}");
+    note(&format!("The only warnings were the past errors of the drives of {damaged:?}"))
 }
 
 pub fn wait_for_health(admin: &Host) -> Result<()> {

@@ -1,7 +1,9 @@
 //! Compares snapshots, backups and rewound minutes with what their guest had written at the time.
 
 use super::cluster::{ctl, patiently};
+use super::database::Database;
 use super::evidence;
+use super::repository;
 use super::writers::{WRITERS, Writer};
 use anyhow::{Context, Result, ensure};
 use e2e::Json;
@@ -37,7 +39,6 @@ pub fn check_rewind(admin: &Host, writer: &Writer) -> Result<()> {
 }
 
 pub fn check_backup(admin: &Host) -> Result<()> {
-    let writer = WRITERS.iter().find(|writer| writer.volume == "secret").context("secret has no guest")?;
     // The daily prune would come too late to keep the repository small.
     ctl(admin, "backup prune")?;
     let (backup, time) = patiently(|| {
@@ -45,7 +46,50 @@ pub fn check_backup(admin: &Host) -> Result<()> {
         newest(listed.list("backups")?.iter(), "taken_ms")
     })?;
     let command = format!("backup restore {} --as copy", backup.string("id")?);
-    check_copy(admin, writer, &command, time..time + SEAL_MS)
+    check_copy(admin, writer_of("secret")?, &command, time..time + SEAL_MS)
+}
+
+/// Restores every listed backup from the repository alone, and checks its contents. None may be marked as damaged.
+pub fn check_all_backups(admin: &Host, database: &Database) -> Result<()> {
+    let backups = repository::freeze(admin)?;
+    for backup in &backups {
+        ensure!(backup["damaged"] == false, "a backup is still damaged: {backup}");
+        let id = backup.string("id")?;
+        let taken_ms = backup.uint("taken_ms")?;
+        if backup["is_metadata"] == true {
+            // Its contents need the kit's key, and a new cluster.
+            repository::verify(admin, id)?;
+            continue;
+        }
+
+        let image = repository::restore(admin, id)?;
+        let checked = match backup.string("volume")? {
+            "db" => database.check_image(&image, taken_ms),
+            repository::IDLE_VOLUME => repository::check_idle_image(&image),
+            volume => check_image(admin, writer_of(volume)?, taken_ms..taken_ms + SEAL_MS),
+        };
+        checked.with_context(|| format!("a backup has wrong data: {backup}"))?;
+        std::fs::remove_file(image)?;
+    }
+    evidence::note(&format!("All {} listed backups are whole", backups.len()))
+}
+
+/// Checks the result of [`repository::restore`], which must show a state within `window`.
+fn check_image(admin: &Host, writer: &Writer, window: Range<u64>) -> Result<()> {
+    std::fs::write(evidence::path("copy.writes"), log_as_of(&writer.log()?, &window))?;
+    // The server exits when its client disconnects.
+    admin
+        .sh(&format!(
+            "socket=$(mktemp --dry-run /run/image.XXXXXX)
+        systemd-run --service-type forking qemu-nbd --fork --format raw --socket $socket /soak/{}
+        blockctl load check \"nbd+unix:///?socket=$socket\" /soak/copy.writes",
+            repository::RESTORED
+        ))
+        .map(drop)
+}
+
+fn writer_of(volume: &str) -> Result<&'static Writer> {
+    WRITERS.iter().find(|writer| writer.volume == volume).with_context(|| format!("{volume} has no guest"))
 }
 
 /// Returns the copy with the latest time in `field`, and that time.

@@ -13,13 +13,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const DISK_BYTES_MAX: u64 = 19_000_000_000;
 
 const HOST_REPORT: &str = "exec 2>&1; set +e -x
-    timeout 10 blockctl status
+    timeout 10 blockctl status --details || timeout 10 blockctl status
     timeout 10 blockctl host show --local
     timeout 10 systemctl --no-pager status blockd metad blockd-backup guest load
     grep . /proc/loadavg /proc/pressure/*
     ss -tnp";
 const CLUSTER_REPORT: &str = "exec 2>&1; set +e -x
-    for command in doctor 'host list --versions' 'host list' 'drive list' 'volume list' 'job list' 'events --limit 10000'; do
+    for command in doctor 'host list --versions' 'host list' 'drive list' 'volume list' 'job list' 'backup list' 'events --limit 10000'; do
         timeout 20 blockctl $command
     done
     for volume in plain clone secret pair db archive copy; do
@@ -73,7 +73,12 @@ pub fn note(text: &str) -> Result<()> {
 
 pub fn check_disk(lab: &Lab) -> Result<()> {
     // The exit status is ignored, because files vanish while du runs.
-    let sizes = Command::new("du").words("-sc -B1").arg(lab.path("")).arg(path("")).outcome()?.text();
+    let sizes = Command::new("du")
+        .words("-sc -B1 --one-file-system")
+        .arg(lab.path(""))
+        .arg(path(""))
+        .outcome()?
+        .text();
     let total: u64 = sizes.split_whitespace().nth_back(1).unwrap_or_default().parse()?;
     ensure!(total <= DISK_BYTES_MAX, "the run takes more than {DISK_BYTES_MAX} bytes of disk:\n{sizes}");
     note(&format!("The run takes {} MB of disk", total / 1_000_000))
@@ -108,10 +113,10 @@ pub fn collect(lab: &Lab, hosts: &mut [Host], error: &anyhow::Error) {
         journal.words("--merge --output short-unix --directory").arg(journal_dir(host));
         attempt(save(journal, &format!("{}.log", host.name())));
         let dir = lab.path(host.name());
-        let files = [crate::serial(host), "console".into(), "changes/etc".into(), "changes/var/lib".into()];
-        attempt(keep(&files.map(|file| dir.join(file)), &host.name()));
+        attempt(keep(&[dir.join("console"), dir.join("changes/etc")], &host.name()));
+        attempt(host.volatile_files().and_then(|files| keep(&files.map(PathBuf::from), &host.name())));
     }
-    attempt(keep(&[lab.path("nas")], ""));
+    attempt(keep(&[lab.path(super::repository::IMAGE)], ""));
     attempt(save(Command::new("dmesg"), "dmesg.txt"));
 }
 

@@ -1,8 +1,8 @@
-//! Chooses, injects and ends the faults. Each affects one host.
+//! Chooses, injects and ends the faults that affect one host.
 
 use super::cluster::{self, ARCHIVE_BYTE, HOSTS, SPARED_HOSTS, ctl, patiently};
 use super::database::{self, Database};
-use super::evidence::note;
+use super::evidence::{note, now_ms};
 use super::share;
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, Run};
@@ -10,15 +10,17 @@ use hosts::{Host, Lab};
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
+use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// The number of kinds of faults.
-pub const KINDS: u64 = 14;
 /// For how long a link is half broken. That is enough for its diagnosis, and less than a guest's timeout.
 const PARTIAL_DURATION: Duration = Duration::from_secs(30);
+/// The start of each block that `blockctl load` writes.
+const LOAD_MAGIC: &[u8] = b"blkdload";
+const BAD_SECTORS_MAX: usize = 64;
 const THROTTLE: &str = "tc qdisc add dev host0 root tbf rate 10mbit burst 64kb latency 1s";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,45 +42,77 @@ pub enum Kind {
     OneWayLink,
     /// The host's port loses large packets.
     SmallMtu,
-    /// Kills the host that serves the share, once there is one.
+    /// Kills the host that serves the share.
     KillShareServer,
+    /// Blocks of the drive return wrong data.
     Corrupt,
+    /// Sectors of the drive fail reads until they are rewritten.
+    BadSectors,
+}
+
+pub const KINDS: [Kind; 15] = [
+    Kind::KillBlockd,
+    Kind::KillMetad,
+    Kind::KillBackupDaemon,
+    Kind::KillHost,
+    Kind::LoseHost,
+    Kind::Freeze,
+    Kind::Isolate,
+    Kind::IsolateLeader,
+    Kind::SlowLink,
+    Kind::LossyLink,
+    Kind::OneWayLink,
+    Kind::SmallMtu,
+    Kind::KillShareServer,
+    Kind::Corrupt,
+    Kind::BadSectors,
+];
+
+impl Kind {
+    pub fn damages_drive(self) -> bool {
+        matches!(self, Kind::Corrupt | Kind::BadSectors)
+    }
+
+    /// Version 0.3.0 can lose data on a drive with bad blocks, and the share is created after the upgrade.
+    pub fn needs_upgrade(self) -> bool {
+        self.damages_drive() || self == Kind::KillShareServer
+    }
 }
 
 /// Deals the kinds like a deck of cards, so that even a short run has each of them.
 pub struct Plan {
     rng: Xoshiro256PlusPlus,
+    kinds: Vec<Kind>,
     deck: Vec<Kind>,
     corruptions: u64,
 }
 
 impl Plan {
-    pub fn new(seed: u64) -> Plan {
-        Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), deck: Vec::new(), corruptions: 0 }
+    pub fn new(seed: u64, kinds: Vec<Kind>) -> Plan {
+        Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), kinds, deck: Vec::new(), corruptions: 0 }
     }
 
-    pub fn draw(&mut self) -> Fault {
+    /// Returns the next fault, or `None` if the deck has none that is possible now.
+    pub fn draw(&mut self, is_upgraded: bool) -> Option<Fault> {
         use Kind::*;
-        let kind = loop {
-            if let Some(kind) = self.deck.pop() {
-                break kind;
-            }
-            self.deck = vec![KillBlockd, KillMetad, KillBackupDaemon, KillHost, LoseHost];
-            self.deck.extend([Freeze, Isolate, IsolateLeader, SlowLink, Corrupt]);
-            self.deck.extend([LossyLink, OneWayLink, SmallMtu, KillShareServer]);
+        if self.deck.is_empty() {
+            self.deck.clone_from(&self.kinds);
             self.deck.shuffle(&mut self.rng);
-        };
+        }
+        let position = self.deck.iter().position(|kind| is_upgraded || !kind.needs_upgrade())?;
+        let kind = self.deck.remove(position);
+
         let first_host =
             if matches!(kind, Freeze | Isolate | SlowLink | LossyLink) { 0 } else { SPARED_HOSTS };
-        self.corruptions += u64::from(kind == Corrupt);
-        Fault {
+        self.corruptions += u64::from(kind.damages_drive());
+        Some(Fault {
             kind,
             first_block: self.corruptions,
             delay: Duration::from_secs(self.rng.random_range(0..60)),
             host: self.rng.random_range(first_host..HOSTS),
             // Long enough for the node to be marked down, and too short for systemd's watchdog.
             duration: Duration::from_secs(self.rng.random_range(4..=12)),
-        }
+        })
     }
 }
 
@@ -87,7 +121,7 @@ pub struct Fault {
     /// The time from the start of its minute.
     pub delay: Duration,
     host: usize,
-    /// Where a corruption starts on the drive. It differs each time, because a repair leaves the damaged places unused.
+    /// Where the damage starts on the drive. It differs each time, because a repair leaves the damaged places unused.
     first_block: u64,
     duration: Duration,
 }
@@ -137,7 +171,7 @@ impl Fault {
                 filter(lose, lose, PARTIAL_DURATION)?;
             }
             Kind::SlowLink => hold(THROTTLE, "tc qdisc del dev host0 root")?,
-            Kind::Corrupt => corrupt_archive(lab, host, self.first_block)?,
+            Kind::Corrupt | Kind::BadSectors => self.damage_drive(&mut hosts[index])?,
             Kind::KillHost | Kind::KillShareServer | Kind::LoseHost => {
                 if index == database::HOST {
                     database.crash(host)?;
@@ -150,31 +184,37 @@ impl Fault {
     }
 
     /// Returns the index of the host that the fault is to hit.
-    pub fn target(&self, hosts: &[Host], has_share: bool) -> Result<usize> {
+    pub fn target(&self, hosts: &[Host]) -> Result<usize> {
         match self.kind {
-            Kind::KillShareServer if has_share => share::server(hosts),
+            Kind::KillShareServer => share::server(hosts),
             Kind::IsolateLeader => cluster::leader(hosts),
             Kind::KillMetad => {
                 let leader = cluster::leader(hosts)?;
                 Ok(if leader < SPARED_HOSTS { self.host } else { leader })
             }
-            Kind::Corrupt => {
-                let nodes = ctl(&hosts[0], "volume show archive")?.strings("chunks/0/replicas", "node")?;
-                let index = hosts.iter().position(|host| host.name() == nodes[self.host % nodes.len()]);
-                index.with_context(|| format!("the volume archive is on unknown hosts: {nodes:?}"))
-            }
+            Kind::Corrupt => self.holder_of(hosts, "archive"),
+            Kind::BadSectors => self.holder_of(hosts, "plain"),
             _ => Ok(self.host),
         }
     }
 
+    /// Returns the index of a host with a copy of the volume's first chunk.
+    fn holder_of(&self, hosts: &[Host], volume: &str) -> Result<usize> {
+        let nodes = ctl(&hosts[0], &format!("volume show {volume}"))?.strings("chunks/0/replicas", "node")?;
+        let index = hosts.iter().position(|host| host.name() == nodes[self.host % nodes.len()]);
+        index.with_context(|| format!("the volume {volume} is on unknown hosts: {nodes:?}"))
+    }
+
     fn kill_and_boot(&self, hosts: &mut [Host], index: usize) -> Result<()> {
+        if self.kind == Kind::LoseHost {
+            ctl(&hosts[0], "config set down_out=10s")?;
+        }
         hosts[index].kill()?;
         sleep(self.duration);
         if self.kind != Kind::LoseHost {
             return hosts[index].boot();
         }
         let admin = &hosts[0];
-        patiently(|| ctl(admin, "config set down_out=10s"))?;
         patiently(|| {
             let status = ctl(admin, "status")?;
             let is_rebuilt =
@@ -185,59 +225,79 @@ impl Fault {
         ctl(admin, "config set down_out=10m")?;
         hosts[index].boot()?;
         cluster::wait_for_recovery(&hosts[0])?;
-        // The host returns empty. Without this, all data would gather on the spared hosts.
+        // The cluster is whole again, but the host has returned empty. Without this, all data would gather on the spared hosts.
         let balance = patiently(|| ctl(&hosts[0], "cluster balance"))?;
         ctl(&hosts[0], &format!("job wait {}", balance.string("job")?)).map(drop)
     }
+
+    /// Damages data on the host's drive, and waits until the scheduled scrub has had all of it repaired.
+    fn damage_drive(&self, host: &mut Host) -> Result<()> {
+        ctl(host, "config set scrub=30s")?;
+        let before = drive_of(host)?;
+        let file = File::options().read(true).write(true).open(host.volatile_files()?[0])?;
+        let counter = if self.kind == Kind::Corrupt {
+            // No guest reads the archive, so only the scrub can find this.
+            let offsets =
+                self.sample_blocks(&file, |block| block.iter().all(|byte| *byte == ARCHIVE_BYTE))?;
+            offsets.iter().try_for_each(|offset| file.write_all_at(&[0], *offset))?;
+            "checksum"
+        } else {
+            // These belong to a guest's volume, to a snapshot, to the drive's journal, or to nothing any more.
+            let offsets = self.sample_blocks(&file, |block| block.starts_with(LOAD_MAGIC))?;
+            let spacing = offsets.len().div_ceil(BAD_SECTORS_MAX);
+            host.add_bad_sectors(&Vec::from_iter(offsets.into_iter().step_by(spacing)))?;
+            "read"
+        };
+
+        // The pass that is running may be beyond some of the damage, and the next fault needs three good copies.
+        let mut time_ms = now_ms()?;
+        for _ in 0..2 {
+            time_ms = patiently(|| {
+                let ended_ms = drive_of(host)?.uint("last_scrub/ended_ms")?;
+                ensure!(ended_ms > time_ms, "the scrub of {} has not ended", host.name());
+                Ok(ended_ms)
+            })?;
+        }
+        let errors = patiently(|| {
+            let drive = drive_of(host)?;
+            let has_risen =
+                |name: &str| drive["errors"][name].as_u64() > before["errors"][name].as_u64().or(Some(0));
+            let is_repaired =
+                has_risen(counter) && has_risen("repaired_blocks") && drive.uint("bad_blocks")? == 0;
+            ensure!(is_repaired, "the scrub has not found and repaired the damage: {drive}");
+            Ok(drive["errors"].clone())
+        })?;
+        note(&format!("The drive's errors are {errors}"))?;
+        ctl(host, cluster::USUAL_SCRUB).map(drop)
+    }
+
+    /// Examines one block in each 256 KiB of the drive, and returns the byte offsets of those that are wanted.
+    fn sample_blocks(&self, drive: &File, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<u64>> {
+        let mut offsets = Vec::new();
+        let mut block = [0; 4096];
+        for offset in (self.first_block * 4096..drive.metadata()?.len()).step_by(256 << 10) {
+            drive.read_exact_at(&mut block, offset)?;
+            if is_wanted(&block) {
+                offsets.push(offset);
+            }
+        }
+        ensure!(!offsets.is_empty(), "the drive lacks the data that is to be damaged");
+        Ok(offsets)
+    }
 }
 
-/// Damages the host's replica of a volume that no guest reads, and waits until the scrub has had it repaired.
-fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
-    let last_event = ctl(host, "events --limit 1")?.uint("events/0/number")?;
-    let drive =
-        File::options().read(true).write(true).open(lab.path(host.name()).join(crate::serial(host)))?;
-    let mut block = [0; 4096];
-    let mut damaged = 0;
-    for offset in (first_block * 4096..drive.metadata()?.len()).step_by(256 << 10) {
-        drive.read_exact_at(&mut block, offset)?;
-        if block.iter().all(|byte| *byte == ARCHIVE_BYTE) {
-            drive.write_all_at(&[0], offset)?;
-            damaged += 1;
-        }
-    }
-    ensure!(damaged > 0, "the drive of {} has no block of the volume archive", host.name());
-    ctl(host, "config set scrub=30s")?;
-    patiently(|| {
-        let events =
-            ctl(host, &format!("events --after {last_event} --limit 10000"))?.strings("events", "text")?;
-        let is_repair = |text: &String| {
-            text.starts_with("Volume archive:") && text.contains(" repaired") && !text.contains(" 0 repaired")
-        };
-        ensure!(events.iter().any(is_repair), "the scrub has repaired none of {damaged} damaged blocks");
-        Ok(())
-    })?;
-    ctl(host, cluster::USUAL_SCRUB)?;
-    // The scrub may not have reached every block yet, and the next fault needs three good copies.
-    patiently(|| ctl(host, "volume verify archive"))?;
-
-    let drives = patiently(|| ctl(host, "drive list"))?;
-    let blamed = Vec::from_iter(drives.list("drives")?.iter().filter(|drive| !drive["errors"].is_null()));
-    ensure!(
-        blamed.len() == 1 && blamed[0]["node"] == host.name(),
-        "only {} should have errors: {drives}",
-        host.name()
-    );
-    let id = blamed[0].string("id")?;
-    // The end of the job also records the last errors, which would otherwise raise the warning again.
-    patiently(|| ctl(host, &format!("drive scrub {id} --wait")))?;
-    patiently(|| ctl(host, &format!("drive clear {id}"))).map(drop)
+fn drive_of(host: &Host) -> Result<Value> {
+    let drives = ctl(host, "drive list")?;
+    let drive = drives.list("drives")?.iter().find(|drive| drive["node"] == host.name());
+    drive.cloned().with_context(|| format!("{} has no drive: {drives}", host.name()))
 }
 
 #[test]
-fn the_shortest_plan_has_every_kind() {
+fn the_shortest_plan_has_every_kind_and_spares_the_previous_release() {
     for seed in 0..100 {
-        let mut plan = Plan::new(seed);
-        let kinds = Vec::from_iter((0..KINDS).map(|_| plan.draw().kind));
-        assert!(kinds.iter().enumerate().all(|(index, kind)| !kinds[..index].contains(kind)), "{kinds:?}");
+        let mut plan = Plan::new(seed, KINDS.into());
+        let kinds = Vec::from_iter((0..KINDS.len()).map(|minute| plan.draw(minute > 3).unwrap().kind));
+        assert!(KINDS.iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
+        assert!(!kinds[..=3].iter().any(|kind| kind.needs_upgrade()), "{kinds:?}");
     }
 }

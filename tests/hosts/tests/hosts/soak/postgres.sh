@@ -2,6 +2,8 @@
 # The caller provides a mount namespace, so that the file system and its page cache end with the server.
 bin=$(pg_config --bindir)
 as_user="setpriv --reuid 65534 --regid 65534 --clear-groups --pdeathsig QUIT"
+# The namespace has copies of the mounts of the hosts' disks, which would keep those from ending.
+umount --all --lazy --types fuse
 [ "$2" != create ] || mke2fs -q -F -t ext4 -b 4096 -E nodiscard "$1"
 mkdir -p mnt
 mount "$1" mnt

@@ -61,7 +61,7 @@ fn usage(host: &Host, daemon: &str) -> Result<Vec<u64>> {
 impl Trends {
     /// Reads the memory and the threads of blockd on the spared hosts until `end`.
     ///
-    /// blockd keeps the buffers of a resync or a backup for up to 20 seconds after their use, and they can double its
+    /// blockd keeps the buffers of a resync or a backup for up to two minutes after their use, and they can double its
     /// size. Likewise, io_uring keeps an idle worker for 5 seconds, and Tokio for 10. A sample follows directly on a
     /// recovery, so by itself it would mostly tell what blockd has just done.
     /// A leak raises every reading, and therefore also the least one.

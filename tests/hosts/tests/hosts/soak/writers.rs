@@ -5,6 +5,7 @@ use anyhow::{Result, ensure};
 use e2e::load::Progress;
 use e2e::{files, wait_until};
 use hosts::Host;
+use std::collections::HashSet;
 use std::fs;
 use std::path::PathBuf;
 
@@ -46,6 +47,15 @@ impl Writer {
         Ok(())
     }
 
+    /// Gives up the writes that the guest had not yet made durable when all hosts lost power.
+    pub fn forget_unflushed_writes(&self) -> Result<()> {
+        let log = self.log()?;
+        let durable = without_unflushed_acknowledgements(&log);
+        let count = log.lines().count() - durable.lines().count();
+        evidence::note(&format!("{}: {count} writes were not flushed, and may be lost", self.volume))?;
+        Ok(fs::write(self.file("writes"), durable)?)
+    }
+
     /// Asks the guest to exit after its next check.
     pub fn request_stop(&self) -> Result<()> {
         Ok(fs::write(self.file("stop"), "")?)
@@ -67,4 +77,35 @@ impl Writer {
     fn file(&self, extension: &str) -> PathBuf {
         evidence::path(self.volume).with_extension(extension)
     }
+}
+
+/// Removes the acknowledgements that follow the start of the last completed flush, except those of writes with FUA.
+///
+/// `load check` then accepts either outcome of these writes. Its option `--flushed-only` would not do, because the next
+/// flush of the restarted guest would seem to cover them.
+fn without_unflushed_acknowledgements(log: &str) -> String {
+    // Only one flush is in flight at a time.
+    let lines = Vec::from_iter(log.split_inclusive('\n'));
+    let completion = lines.iter().rposition(|line| line.starts_with("D ")).unwrap_or(0);
+    let flush = lines[..completion].iter().rposition(|line| line.starts_with("F ")).unwrap_or(0);
+
+    let mut with_fua = HashSet::new();
+    let mut kept = String::new();
+    for (index, line) in lines.into_iter().enumerate() {
+        match Vec::from_iter(line.split_whitespace())[..] {
+            ["R", ..] => with_fua.clear(),
+            ["S", _, sequence, _, _, "1"] => _ = with_fua.insert(sequence),
+            ["A", _, sequence] if index > flush && !with_fua.contains(sequence) => continue,
+            _ => {}
+        }
+        kept.push_str(line);
+    }
+    kept
+}
+
+#[test]
+fn a_power_cut_must_spare_flushed_writes_and_those_with_fua() {
+    let flushed = "R 0 7 4096\nS 1 1 0 4096 0\nS 2 2 0 4096 0\nS 3 3 0 4096 1\nA 4 1\nF 5 1\n";
+    let log = format!("{flushed}A 6 2\nD 7 1\nA 8 3\nF 9 2\n");
+    assert_eq!(without_unflushed_acknowledgements(&log), format!("{flushed}D 7 1\nA 8 3\nF 9 2\n"));
 }
