@@ -1,7 +1,7 @@
 ---
 namespace: blockd
 name: cluster
-version: 0.4.0-dev
+version: 0.4.0
 readme: README.md
 authors:
   - The blockd authors
