@@ -252,3 +252,43 @@ fn a_lost_site_comes_back_in_one_step() -> Result<()> {
     new.destroy()?;
     old.destroy()
 }
+
+#[test]
+#[ignore = "runs two clusters"]
+fn a_kit_takes_no_guest_from_the_plans_of_a_cluster_in_use() -> Result<()> {
+    let old = site::start(1)?;
+    old.create_volume("web", "1MiB")?;
+    old.create_volume("scratch", "1MiB")?;
+    old.ctl("plan set theirs --for cluster --rewind 1h --backups yearly --keep-backups last=1")?;
+    old.ctl("plan set exempt --for guest:scratch --rewind none --yes")?;
+    let kit = old.path("kit").display().to_string();
+    with_passphrase(&old, &format!("kit save {kit}"))?.success()?;
+    old.ctl("backup create web")?;
+    old.ctl("backup create --metadata")?;
+    old.ctl("dev down")?;
+
+    let used = old.host().cluster(1).start()?;
+    used.ctl("dev up --backup")?;
+    used.ctl(&format!("repository add own {}", used.path("own").display()))?;
+    used.create_volume("mine", "1MiB")?;
+    used.ctl("plan set ours --for cluster --rewind 1h --backups yearly --keep-backups last=1")?;
+
+    // A repeated command gives the same advice.
+    for _ in 0..2 {
+        let restored = with_passphrase(&used, &format!("kit restore {kit} web --yes"))?.success()?.text();
+        ensure!(
+            restored.contains("blockctl plan set theirs --for cluster")
+                && restored.contains("blockctl plan set exempt --for guest:scratch"),
+            "{restored}"
+        );
+        assert_eq!(used.show("mine")?["plan"], "ours");
+    }
+
+    used.ctl("plan set theirs --for guest:web --yes")?;
+    eventually(30, || {
+        ensure!(used.show("web")?["plan"] == "theirs");
+        Ok(())
+    })?;
+    used.destroy()?;
+    old.destroy()
+}

@@ -272,7 +272,7 @@ impl Restore {
         for entry in reachable {
             results.push((format!("Repository {}", entry.name), add_repository(context, entry).await));
         }
-        restore_settings(control, &findings.site, &guests, &mut results).await?;
+        let assignments = restore_settings(control, &findings.site, &guests, &mut results).await?;
         for (index, guest) in guests.iter().enumerate() {
             eprintln!("Restoring {} ({} of {})", printable(guest), index + 1, guests.len());
             results.push((format!("Guest {guest}"), self.restore_guest(&change, guest).await));
@@ -294,7 +294,7 @@ impl Restore {
             output.text += &format!("\nNot restored, because they have no backup: {}", list(&lost));
         }
         output.json.insert("without_backup".into(), json!(lost));
-        let review = review(&findings.site);
+        let review = [assignments, review(&findings.site)].concat();
         output.text = printable(&format!("{}\n{}", output.text, next_steps(control, &review).await?));
         output.json.insert("guests".into(), json!(guests));
         output.json.insert("review".into(), json!(review));
@@ -356,13 +356,14 @@ impl Restore {
     }
 }
 
-/// Creates the classes, projects and plans that this cluster lacks.
+/// Creates the classes, projects and plans that this cluster lacks. Returns a command for each plan that has not got
+/// the targets which it had at the old site.
 async fn restore_settings(
     control: &Control,
     site: &Site,
     guests: &[String],
     results: &mut Vec<(String, Result<String>)>,
-) -> Result<()> {
+) -> Result<Vec<String>> {
     let present = declarative::apply::export(control).await?.config;
     let present: Value = serde_json::from_str(&present).unwrap_or_default();
 
@@ -371,26 +372,50 @@ async fn restore_settings(
     for project in BTreeSet::from_iter(guests.iter().filter_map(|guest| project_of(guest))) {
         projects.entry(project.into()).or_insert_with(|| json!({}));
     }
-    let plans =
-        BTreeMap::from_iter(site.plans.iter().map(|(name, plan)| (name.clone(), without_hooks(plan))));
 
-    // A plan that exempts its guests needs a confirmation. The repository may be forged, so it gets one only while
-    // this cluster has no volume that could lose its protection.
+    // A plan takes its targets from this cluster's own plans, which could end the backups of their guests. Unless the
+    // cluster has no volume, the plans are therefore created without targets.
     let is_empty =
         present.is_object() && present["volumes"].as_object().is_none_or(|volumes| volumes.is_empty());
+    let mut plans = BTreeMap::new();
+    let mut assignments = Vec::new();
+    for (name, original) in &site.plans {
+        let mut plan = without_hooks(original);
+        let has_targets = match present["plans"].get(name) {
+            Some(existing) => !targets(existing).is_empty(),
+            None => is_empty,
+        };
+        if !has_targets && let Some(fields) = plan.as_object_mut() {
+            fields.insert("for".into(), json!([]));
+            assignments.extend(assign_targets(name, &targets(original)));
+        }
+        plans.insert(name.clone(), plan);
+    }
 
     let sections =
         [("Class", "classes", &site.classes), ("Project", "projects", &projects), ("Plan", "plans", &plans)];
     for (noun, section, entries) in sections {
+        // A plan that exempts its guests needs a confirmation. It is safe, because no new plan applies to a guest yet.
+        let confirm = section == "plans";
         for (name, entry) in entries {
             let result = match present[section].get(name) {
                 Some(_) => Ok("Already present".into()),
-                None => create(control, section, name, entry, is_empty && section == "plans").await,
+                None => create(control, section, name, entry, confirm).await,
             };
             results.push((format!("{noun} {name}"), result));
         }
     }
-    Ok(())
+    Ok(assignments)
+}
+
+fn targets(plan: &Value) -> Vec<&str> {
+    plan["for"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// Returns the command that gives a plan these targets, unless there are none.
+fn assign_targets(plan: &str, targets: &[&str]) -> Option<String> {
+    let options = String::from_iter(targets.iter().map(|target| format!(" --for {}", quoted(target))));
+    (!targets.is_empty()).then(|| format!("blockctl plan set {}{options}", quoted(plan)))
 }
 
 fn without_hooks(plan: &Value) -> Value {
