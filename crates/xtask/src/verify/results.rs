@@ -8,7 +8,7 @@ use super::suites::{CLEAN_ROOM, DEFAULT, SUITES};
 use anyhow::{Context, Result};
 use e2e::{Run, binaries};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -107,6 +107,10 @@ impl SuiteResult {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Results {
     suites: BTreeMap<String, SuiteResult>,
+    /// The source and the name of each test that has ever failed. A run on another source replaces a suite's result, so
+    /// adding a print statement and removing it again would otherwise erase a failure.
+    #[serde(default)]
+    failed: BTreeSet<(String, String)>,
 }
 
 impl Results {
@@ -130,6 +134,7 @@ impl Results {
     /// A test that has failed in either run stays failed. A second machine can thus not be used to repeat it until it
     /// passes.
     pub fn merge(&mut self, mut other: Results, source: &str) -> usize {
+        self.failed.append(&mut other.failed);
         other.suites.retain(|_, result| result.source == source);
         for (suite, result) in &other.suites {
             self.begin(suite, source, std::iter::empty());
@@ -141,7 +146,19 @@ impl Results {
                 known.duration = known.duration.max(added.duration);
             }
         }
+        self.restore_failures();
         other.suites.len()
+    }
+
+    /// Marks the tests that have failed on the source of their current result.
+    fn restore_failures(&mut self) {
+        for result in self.suites.values_mut() {
+            for (test, attempts) in &mut result.tests {
+                if self.failed.contains(&(result.source.clone(), test.clone())) {
+                    attempts.failures = attempts.failures.max(1);
+                }
+            }
+        }
     }
 
     pub fn save(&self) -> Result<()> {
@@ -166,11 +183,13 @@ impl Results {
         }
     }
 
-    /// Starts or continues a suite that consists of `tests`. A result from another source is discarded.
+    /// Starts or continues a suite that consists of `tests`. A result from another source is discarded, but
+    /// its failures count again if that source returns.
     pub fn begin(&mut self, suite: &str, source: &str, tests: impl Iterator<Item = String>) {
         if self.suites.get(suite).is_none_or(|result| result.source != source) {
             let tests = tests.map(|test| (test, Attempts::default())).collect();
             self.suites.insert(suite.into(), SuiteResult { source: source.into(), tests });
+            self.restore_failures();
         }
     }
 
@@ -179,6 +198,9 @@ impl Results {
         if let Some(result) = self.suites.get_mut(suite) {
             let attempts = result.tests.entry(test.into()).or_default();
             *attempts = Attempts { passed, failures: attempts.failures + u32::from(!passed), duration };
+            if !passed && suite != BUILD {
+                self.failed.insert((result.source.clone(), test.into()));
+            }
         }
     }
 
@@ -352,5 +374,8 @@ mod tests {
 
         begin(&mut results, "two");
         assert!(!results.test_has_failed("faults", "a"));
+
+        begin(&mut results, "one");
+        assert!(results.test_has_failed("faults", "a"));
     }
 }

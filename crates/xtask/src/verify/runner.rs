@@ -23,6 +23,17 @@ const TEST_TIMEOUT_MINUTES: u64 = 150;
 const EXIT_TIMED_OUT: i32 = 124;
 /// The number of lines of a failed test's log that are printed.
 const LOG_TAIL_LINES: usize = 40;
+/// The environment variables that replace the programs, or can make a test do less than its suite promises.
+const REPLACING_VARIABLES: [&str; 8] = [
+    "BLOCKD_BIN_DIR",
+    "BLOCKD_CORRUPTION_SEEDS",
+    "BLOCKD_LINK_MBIT",
+    "BLOCKD_LINK_SECS",
+    "BLOCKD_MODEL_SEEDS",
+    "BLOCKD_POWER_SEEDS",
+    "BLOCKD_SITE_PERCENT",
+    "BLOCKD_SOAK_FAULTS",
+];
 
 /// Which tests of the chosen suites run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +57,7 @@ struct Runner<'a> {
     previous: Option<&'a Path>,
     source: String,
     results: Mutex<Results>,
-    /// A run of some tests, or of programs that were built elsewhere, says nothing about a suite on this source.
+    /// A run of some tests, or with one of [`REPLACING_VARIABLES`], says nothing about a suite on this source.
     saves_results: bool,
     tests: Vec<IgnoredTest>,
     /// What has been built or installed successfully.
@@ -58,7 +69,11 @@ struct Runner<'a> {
 /// `previous` is the directory of the previous release's packages. Without it, they are built if a suite needs them.
 pub fn run(chosen: &[&Suite], mode: Mode, previous: Option<&Path>) -> Result<()> {
     let _lock = results::lock()?;
-    let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
+    let replaced = REPLACING_VARIABLES.into_iter().find(|name| std::env::var_os(name).is_some());
+    if let Some(name) = replaced {
+        eprintln!("{name} is set, so the results of this run are not saved");
+    }
+    let saves_results = !matches!(mode, Mode::Only(_)) && replaced.is_none();
     let start = Instant::now();
     let mut results = if saves_results { Results::load()? } else { Results::default() };
     if matches!(mode, Mode::Repeat | Mode::Restart) {
@@ -145,13 +160,18 @@ impl Runner<'_> {
     }
 
     fn record(&self, suite: &str, test: &str, passed: bool, duration: Duration) -> Result<()> {
+        // A failure is always saved, because the failed test may itself have left a file in the work tree.
+        let has_changed = self.saves_results && results::source_id()? != self.source;
+        if !passed || !has_changed {
+            self.results().record(suite, test, passed, duration);
+            self.save()?;
+        }
         ensure!(
-            !self.saves_results || results::source_id()? == self.source,
-            "the source has changed during the run, so the result of {test} is not saved. `git status` shows the \
-             changes; write logs outside the work tree, or to a file whose name ends in .log"
+            !has_changed,
+            "the source has changed while {test} ran, so no further pass is saved. `git status` shows the changes; \
+             write logs outside the work tree, or to a file whose name ends in .log"
         );
-        self.results().record(suite, test, passed, duration);
-        self.save()
+        Ok(())
     }
 
     fn save(&self) -> Result<()> {
