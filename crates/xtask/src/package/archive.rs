@@ -22,7 +22,10 @@ pub fn build(package: &Path, version: &str, time: &str) -> Result<PathBuf> {
     for document in ["copyright", "third-party-licenses.gz"] {
         fs::rename(root.join("usr/share/doc/blockd").join(document), dir.join(document))?;
     }
-    fs::write(dir.join("LICENSE"), fs::read("LICENSE")?)?;
+    // The manual links to these files.
+    for document in ["LICENSE", "CHANGELOG.md", "SECURITY.md"] {
+        fs::write(dir.join(document), fs::read(document)?)?;
+    }
     fs::rename(root.join(super::MANUAL_DIR), dir.join("docs"))?;
     let readme = fs::read_to_string("deploy/archive/README")?.replace("@VERSION@", version);
     fs::write(dir.join("README"), readme)?;
