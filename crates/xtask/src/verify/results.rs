@@ -107,10 +107,10 @@ impl SuiteResult {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Results {
     suites: BTreeMap<String, SuiteResult>,
-    /// The source and the name of each test that has ever failed. A run on another source replaces a suite's result, so
-    /// adding a print statement and removing it again would otherwise erase a failure.
+    /// The source, the suite and the name of each test that has ever failed. A run on another source replaces a suite's
+    /// result, so adding a print statement and removing it again would otherwise erase a failure.
     #[serde(default)]
-    failed: BTreeSet<(String, String)>,
+    failed: BTreeSet<[String; 3]>,
 }
 
 impl Results {
@@ -152,9 +152,9 @@ impl Results {
 
     /// Marks the tests that have failed on the source of their current result.
     fn restore_failures(&mut self) {
-        for result in self.suites.values_mut() {
+        for (suite, result) in &mut self.suites {
             for (test, attempts) in &mut result.tests {
-                if self.failed.contains(&(result.source.clone(), test.clone())) {
+                if self.failed.contains(&[result.source.clone(), suite.clone(), test.clone()]) {
                     attempts.failures = attempts.failures.max(1);
                 }
             }
@@ -199,7 +199,7 @@ impl Results {
             let attempts = result.tests.entry(test.into()).or_default();
             *attempts = Attempts { passed, failures: attempts.failures + u32::from(!passed), duration };
             if !passed && suite != BUILD {
-                self.failed.insert((result.source.clone(), test.into()));
+                self.failed.insert([result.source.clone(), suite.into(), test.into()]);
             }
         }
     }
