@@ -23,7 +23,7 @@ use crate::export::{Exports, NodeWide};
 use crate::group::Group;
 use crate::machine::StateMachine;
 use crate::mailbox::Mailbox;
-use crate::net::{Handshaker, Links, Target};
+use crate::net::{Handshaker, Links, Stream, Target};
 use crate::polling::Polling;
 use crate::ring::tag::{ConnId, Tag};
 use crate::ring::{Completion, Fd, Outcome, Ring};
@@ -283,7 +283,7 @@ impl<C: StateMachine> Shard<C> {
         if let Some(wait) = self.cpu_waits.sample(now) {
             self.deliver(now, Event::CpuWait(wait));
         }
-        self.trim_buffer_pool(now);
+        self.release_idle_memory(now);
         self.retry_accepts(now);
 
         // Deliver buffered client input first, so that it joins this iteration's batch instead of forming a
@@ -315,8 +315,8 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
-    /// Releases a part of the buffer pool's unused memory, if that is due.
-    fn trim_buffer_pool(&mut self, now: Time) {
+    /// Releases a part of the buffer pool's unused memory, and the spare buffers for output, if that is due.
+    fn release_idle_memory(&mut self, now: Time) {
         if self.trim_at > now {
             return;
         }
@@ -325,6 +325,9 @@ impl<C: StateMachine> Shard<C> {
         self.trim_at = now + TRIM_INTERVAL;
         if measure {
             self.trim_measure_at = now + TRIM_MEASURE_INTERVAL;
+            // These buffers are few, so a busy shard allocates them again at little cost.
+            self.machine.release_spare_buffers();
+            Stream::release_spare_records();
         }
     }
 

@@ -20,6 +20,8 @@ pub trait StateMachine {
     fn next_wake(&self) -> Time;
     /// Takes back the buffer of an `Effect::Send` for reuse.
     fn recycle(&mut self, buffer: Vec<u8>);
+    /// Frees the buffers that it has taken back.
+    fn release_spare_buffers(&mut self);
     /// Returns the state of every drive that was added.
     fn drives(&self) -> Vec<DriveView>;
     /// Returns the attachments for which metad has not granted a session yet.
@@ -47,6 +49,9 @@ impl StateMachine for Node {
     }
     fn recycle(&mut self, buffer: Vec<u8>) {
         Node::recycle(self, buffer);
+    }
+    fn release_spare_buffers(&mut self) {
+        Node::release_spare_buffers(self);
     }
     fn drives(&self) -> Vec<DriveView> {
         self.drive_views()

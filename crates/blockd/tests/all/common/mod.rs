@@ -233,6 +233,7 @@ impl StateMachine for FakeNode {
         Time::NEVER
     }
     fn recycle(&mut self, _: Vec<u8>) {}
+    fn release_spare_buffers(&mut self) {}
 }
 
 /// A blocking NBD client.

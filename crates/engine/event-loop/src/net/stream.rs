@@ -319,6 +319,11 @@ impl Stream {
         }
     }
 
+    /// Frees the current thread's buffer for outgoing TLS records, which grows to about 2 MiB.
+    pub fn release_spare_records() {
+        SPARE_RECORDS.set(Vec::new());
+    }
+
     /// Closes the socket. Output that it does not take immediately is lost. `tag` is that of a send.
     pub fn close<T: Copy + Send>(mut self, ring: &mut Ring<T>, tag: T) {
         // The last output of a link may be the reason for refusing it.

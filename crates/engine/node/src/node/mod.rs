@@ -207,6 +207,11 @@ impl Node {
         self.links.recycle(buffer);
     }
 
+    /// Frees the buffers that were returned for reuse. Without it, they keep the size of the busiest moment.
+    pub fn release_spare_buffers(&mut self) {
+        self.links.release_spare_buffers();
+    }
+
     /// Returns when the node next needs an [`Event::Wake`], or `Time::NEVER` if it has no deadline.
     ///
     /// The time is in the past while input or output is waiting for [`Event::IterationEnd`].

@@ -465,6 +465,15 @@ impl Links {
         }
     }
 
+    /// Frees the buffers that are kept for reuse, including the empty one that each idle link holds.
+    pub fn release_spare_buffers(&mut self) {
+        self.spare = Vec::new();
+        self.spare_bytes = 0;
+        for link in self.links.values_mut().filter(|link| !link.has_output()) {
+            link.output_buffer().shrink_to_fit();
+        }
+    }
+
     /// Emits one `Effect::Send` for each link with queued output.
     pub fn send_all(&mut self, out: &mut VecDeque<Effect>) {
         let mut dirty = std::mem::take(&mut self.dirty);

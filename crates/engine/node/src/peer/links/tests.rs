@@ -314,3 +314,23 @@ fn a_new_process_supersedes_the_links_of_all_shards() {
     links.on_hello(T0, LinkId(102), from_shard(2, 3, 8)).unwrap();
     assert_eq!(links.superseded_by(LinkId(102)), [LinkId(100), LinkId(101)]);
 }
+
+#[test]
+fn releasing_spare_buffers_keeps_only_those_with_unsent_output() {
+    let (mut links, mut out) = new_links();
+    links.maintain(T0, &mut out);
+    let id = dialled(&mut out).unwrap();
+    let capacity = |links: &mut Links| links.links.get_mut(&id).unwrap().output_buffer().capacity();
+    links.recycle(Vec::with_capacity(1 << 20));
+    links.recycle(Vec::with_capacity(1 << 20));
+    links.on_dialled(T0, id, &mut out);
+    links.send_all(&mut out);
+    assert_eq!((capacity(&mut links), links.spare_bytes), (1 << 20, 1 << 20));
+
+    links.release_spare_buffers();
+    assert_eq!((capacity(&mut links), links.spare_bytes, links.spare.len()), (0, 0, 0));
+
+    links.links.get_mut(&id).unwrap().output_buffer().extend(b"unsent");
+    links.release_spare_buffers();
+    assert_eq!(links.links.get_mut(&id).unwrap().output_buffer(), b"unsent");
+}
