@@ -46,7 +46,7 @@ const CATCH_UP_MINUTES: usize = 5;
 /// Rewind keeps five minutes, and expires them in batches of up to ten.
 const EXPIRY_MINUTES: usize = 20;
 /// A shard frees the pooled buffers that it has not needed during a whole period of 60 seconds, which can take two
-/// periods. No metric shows when it has done so.
+/// periods. It frees its spare output buffers after each period. No metric shows when it has done so.
 const REST: Duration = Duration::from_secs(130);
 const READING_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT_SECS: u64 = 200;
@@ -234,11 +234,12 @@ impl<'a> Workload<'a> {
         for ((node, pid), heap) in SPARED_NODES.iter().zip(pids).zip(&mut least) {
             println!("{node} at rest: {heap:?}, {} bytes resident", process_memory(*pid, "RssAnon")?);
 
-            // The recent log lines have a limit, which the test does not reach. Each is one allocation.
+            // The recent log lines have a limit, which the test does not reach. Each is one allocation, and has
+            // a slot in a queue. Their spare capacity is unknown, and counts as growth.
             let log = std::fs::read_to_string(self.cluster.dir().join(node).join("log"))?;
             for line in log.lines().rev().take(RECENT_LOG_LINES) {
                 heap.allocations -= 1;
-                heap.bytes -= i64::try_from(line.len())?;
+                heap.bytes -= i64::try_from(line.len() + size_of::<String>())?;
             }
         }
         Ok(least)
