@@ -3,7 +3,7 @@
 blockd:
   vars:
     ansible_user: root
-    blockd_package_file: /root/blockd_0.3.0_amd64.deb
+    blockd_package_file: /root/blockd_0.4.0_amd64.deb
     blockd_node_cluster_name: production
     # Names below /dev/disk/by-id are safer, because these can change at a reboot.
     blockd_node_drives: [/dev/nvme1n1, /dev/nvme2n1]
