@@ -207,7 +207,14 @@ fn per_copy(state: &MetaState, volume: VolumeId, amount: impl Fn(DriveId, Branch
 
 /// Estimates the bytes in the replicas that are misplaced under `placement`, from the size of one copy.
 fn bytes_misplaced(state: &MetaState, volume: VolumeId, placement: &Placement, one_copy: u64) -> u64 {
-    let chunks =
-        state.branches_of(volume).filter_map(|branch| state.chunks(branch)).map(|c| u64::from(c.count()));
-    portion(one_copy, state.misplaced_replicas(volume, placement), chunks.sum())
+    let mut chunks = 0;
+    let mut wanted_replicas = 0;
+    for table in state.branches_of(volume).filter_map(|branch| state.chunks(branch)) {
+        chunks += u64::from(table.count());
+        wanted_replicas += u64::from(table.count()) * u64::from(table.copies());
+    }
+
+    // A chunk has an additional replica while one is being replaced, and only one of the two will move.
+    let misplaced = state.misplaced_replicas(volume, placement).min(wanted_replicas);
+    portion(one_copy, misplaced, chunks)
 }

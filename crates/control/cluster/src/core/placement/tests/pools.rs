@@ -248,6 +248,24 @@ fn moves_that_would_not_fit_are_refused() {
 }
 
 #[test]
+fn a_copy_that_is_being_replaced_does_not_count_twice_against_a_move() {
+    let mut fleet = two_pools(4);
+    set_zones(&mut fleet, "aabc");
+    let branch = fleet.ready("v", 16);
+    fleet.replica_bytes = [(branch, 1 << 30)].into();
+    fleet.run(Span::secs(3));
+    let holder = (1..=4).map(drive).find(|drive| fleet.state.replicas_on(*drive) > 0).unwrap();
+    fleet.resync_stalled = true;
+    fleet.admin(drain_drive_request(holder, true)).expect("the drain starts");
+    fleet.until("a chunk has four members", 10, |fleet| {
+        configurations(fleet).any(|config| config.members.len() == 4)
+    });
+
+    // The pool has exactly one zone for each copy.
+    job(move_to(&mut fleet, "v", Placement { pool: "fast".into(), ..by_zone() }));
+}
+
+#[test]
 fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
     let mut fleet = Fleet::new(4);
     let branch = fleet.ready("v", 64);
