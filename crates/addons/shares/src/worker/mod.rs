@@ -1,6 +1,6 @@
 //! `blockd-gate`, the [worker](kernel_devices::host::worker) that handles all traffic of a host's shares without privileges.
 //!
-//! It runs the TLS port and the [`Gate`] of each server. It decides nothing about devices or addresses, and asks the daemon
+//! It runs the TLS port and the `Gate` of each server. It decides nothing about devices or addresses, and asks the daemon
 //! for commits and for the sockets to nfs-ganesha.
 
 pub(crate) mod messages;
